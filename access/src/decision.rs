@@ -297,7 +297,7 @@ impl ApplicablePolicies<'_> {
             }
             None if needs_trust_policy => {
                 return Err(Decision::denied(
-                    "the role's trust policy does not allow it",
+                    "the role's trust policy does not allow the request",
                 ));
             }
             _ => {}
@@ -324,9 +324,10 @@ impl ApplicablePolicies<'_> {
         match (self.acl_grant, resource_match) {
             (Some(grant), _) if !needs_trust_policy => Ok(grant.to_owned()),
             (_, Some((_, statement))) => Err(Decision::denied(format!(
-                "no policy allows it: {statement} delegates to the requester's identity policies"
+                "{statement} delegates to the requester's identity policies, and no policy allows \
+                 the request"
             ))),
-            _ => Err(Decision::denied("no policy allows it")),
+            _ => Err(Decision::denied("no policy allows the request")),
         }
     }
 
@@ -367,7 +368,7 @@ impl ApplicablePolicies<'_> {
             |policy: &NamedPolicy| policy.policy.find_allow(prepared_request).is_some();
         if let Some(boundary) = self.boundary.filter(|boundary| !is_allowed_by(boundary)) {
             return Some(Decision::denied(format!(
-                "the permissions boundary ({}) does not allow it",
+                "the permissions boundary ({}) does not allow the request",
                 boundary.name
             )));
         }
@@ -376,7 +377,7 @@ impl ApplicablePolicies<'_> {
             .first()
             .filter(|_| !self.session.iter().any(|policy| is_allowed_by(policy)))?;
         Some(Decision::denied(format!(
-            "{} does not allow it",
+            "{} does not allow the request",
             session_policy.name
         )))
     }
@@ -464,7 +465,7 @@ mod tests {
         assert!(decide_get_object(&policies, &root).is_allowed);
         assert_eq!(
             decide_get_object(&ApplicablePolicies::default(), &user("alice")).to_string(),
-            "denied: no policy allows it"
+            "denied: no policy allows the request"
         );
     }
 }

@@ -85,7 +85,7 @@ fn print_gpu(device_name: &str, rows: &[GpuRow]) {
     println!("{device_name}: throughput in GB/s of data");
     println!(
         "  {:<14}{:>10}  {:<12}{:>8}{:>9}{:>16}",
-        "operation", "shard", "bytes in", "callers", "GB/s", "of a copy"
+        "operation", "shard", "memory", "callers", "GB/s", "vs. memcpy"
     );
     for GpuRow {
         op,

@@ -210,7 +210,7 @@ async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Durat
         }
         if Instant::now() > deadline {
             bail!(
-                "timed out: the cluster is not back to full width after {} s",
+                "timed out after {} s waiting for the repair to restore full redundancy",
                 REPAIR_TIMEOUT.scaled().as_secs()
             );
         }

@@ -27,7 +27,9 @@ pub(super) fn directory(parent: Option<&Path>) -> Result<TempDir> {
 /// Returns the options for 14 nodes and one gateway, without a cache or metadata backups.
 pub(super) fn cluster_options(fabric: &FabricArguments, etag: &str) -> Result<ClusterOptions> {
     Ok(ClusterOptions {
-        s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
+        s3_address: *free_addresses(1, &[])?
+            .first()
+            .context("failed to find a free TCP port for the temporary cluster")?,
         console: ConsoleListen::Disabled,
         rdma_address: None,
         tls: None,

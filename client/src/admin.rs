@@ -74,7 +74,9 @@ impl Lines {
             }
             searched_bytes = self.buffer.len();
             if searched_bytes > LINE_BYTES_MAX {
-                return Err(ClientError::Malformed("a line is too long".to_owned()));
+                return Err(ClientError::Malformed(
+                    "a line of the admin command's output exceeds the maximum length".to_owned(),
+                ));
             }
             let Some(frame) = next_frame(&mut self.body).await? else {
                 return Ok(None);

@@ -216,7 +216,7 @@ pub async fn connect_with_scope_and_retry(
         }
         let message = format!("{error:#}");
         if let Some(suppressed_count) = log_limiter.admit(&message, now.into_std()) {
-            tracing::warn!(left_out = suppressed_count, "{message}");
+            tracing::warn!(suppressed = suppressed_count, "{message}");
         }
         backoff = if is_transient {
             POLL_INTERVAL

@@ -454,7 +454,7 @@ mod tests {
                 is_json: &JSON_FORMAT,
             });
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
-            let _disk_span = tracing::error_span!("disk", folder = %"/mnt/1").entered();
+            let _disk_span = tracing::error_span!("disk", directory = %"/mnt/1").entered();
             tracing::warn!(target_id = %"t1", left = 7, "late\n\"again\"");
         });
         let text = String::from_utf8(output.lock().unwrap().clone()).unwrap();
@@ -470,7 +470,7 @@ mod tests {
         assert_eq!(line["fields"], json!({"target_id": "t1", "left": 7}));
         assert_eq!(
             line["spans"][0],
-            json!({"name": "disk", "fields": "folder=/mnt/1"})
+            json!({"name": "disk", "fields": "directory=/mnt/1"})
         );
     }
 

@@ -580,7 +580,9 @@ impl ObjectReader {
             match self.query_segments().await {
                 Ok(Some(segments)) => self.segments = segments,
                 Ok(None) => {}
-                Err(error) => tracing::debug!(%error, "failed to refresh an object's segments"),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to refresh the stripe locations of an object being read")
+                }
             }
             self.are_segments_stale = false;
         }

@@ -62,7 +62,7 @@ impl Readiness {
                 if was_ready {
                     tracing::warn!(
                         %group,
-                        why = reason.to_string(),
+                        reason = reason.to_string(),
                         "this gateway is not ready: a group of the metadata service is not \
                          responding"
                     );

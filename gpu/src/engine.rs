@@ -248,7 +248,7 @@ impl<S> Shared<S> {
             return;
         }
         tracing::error!(
-            why = %reason,
+            %reason,
             "disabled the GPU after an error; encoding runs on the CPU until the next restart"
         );
         state.failure = Some(reason);

@@ -288,7 +288,7 @@ impl Shared {
             }
             tracing::info!(
                 target_id = %disk_config.id,
-                folder = %disk_config.dir.display(),
+                directory = %disk_config.dir.display(),
                 "a missing disk has appeared"
             );
         }
@@ -330,7 +330,7 @@ impl Shared {
         {
             tracing::error!(
                 target_id = %disk_config.id,
-                folder = %disk_config.dir.display(),
+                directory = %disk_config.dir.display(),
                 "marking a disk as lost: it is still missing, or failed to open with a permanent error"
             );
             (self.on_poison)(disk_config.id);
@@ -392,8 +392,8 @@ impl Shared {
                 Err(_) if !is_lost && progress.step_count() == last_step_count => {
                     tracing::error!(
                         target_id = %disk_config.id,
-                        folder = %disk_config.dir.display(),
-                        silent_for = ?self.hung_disk_timeout,
+                        directory = %disk_config.dir.display(),
+                        timeout = ?self.hung_disk_timeout,
                         "marking a disk as lost: it stopped responding while being opened"
                     );
                     is_lost = true;

@@ -101,7 +101,7 @@ impl Domain {
             Err(error) if !fallback_config.providers.is_empty() => {
                 tracing::warn!(
                     %error,
-                    without = ?optional_providers,
+                    providers = ?optional_providers,
                     "failed to open an optional fabric provider; continuing without it"
                 );
                 Self::open(fallback_config)

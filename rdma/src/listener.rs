@@ -290,8 +290,8 @@ async fn accept_loop(
                 && let Some(suppressed_count) = log_limiter.lock().admit(&reason, Instant::now())
             {
                 tracing::warn!(
-                    why = reason,
-                    left_out = suppressed_count,
+                    reason,
+                    suppressed = suppressed_count,
                     "rejected a fabric connection"
                 );
             }

@@ -73,13 +73,13 @@ fn waits(status: &ClusterStatus) -> (bool, Vec<&str>) {
 pub fn describe_waits(status: &ClusterStatus) -> Vec<String> {
     let (waits_for_backup, gateways) = waits(status);
     let backup_line = waits_for_backup.then(|| {
-        "  what was deleted or overwritten since the last metadata backup is freed after the next \
-         one (`tenfour admin backup-metadata` takes one now)"
+        "  the space of objects deleted or overwritten since the last metadata backup is freed \
+         after the next backup (`tenfour admin backup-metadata` takes one now)"
             .to_owned()
     });
-    let gateway_lines = gateways
-        .iter()
-        .map(|name| format!("  freeing waits for the gateway {name:?}, which is not responding"));
+    let gateway_lines = gateways.iter().map(|name| {
+        format!("  space reclamation is blocked by the gateway {name:?}, which is not responding")
+    });
     gateway_lines.chain(backup_line).collect()
 }
 

@@ -66,7 +66,9 @@ impl Shapes {
         let plural = if tolerance == 1 { "" } else { "s" };
         let older_stripes = match self.wider_stripes {
             Some(0) => String::new(),
-            Some(count) => format!("; {count} older stripes are wider, and wait to be restriped"),
+            Some(count) => {
+                format!("; {count} older stripes are wider, and are waiting to be restriped")
+            }
             None => "; the shapes of older stripes are not known yet".to_owned(),
         };
         format!(

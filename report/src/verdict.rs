@@ -218,7 +218,10 @@ fn check_nodes(health: &Health) -> Finding {
         repair::seconds_left(status),
     ) {
         (State::Ok, ..) | (_, 0, _) => String::new(),
-        (_, _, Some(seconds)) => format!("; repair needs about {} more", format_remaining(seconds)),
+        (_, _, Some(seconds)) => format!(
+            "; repair will finish in about {}",
+            format_remaining(seconds)
+        ),
         (_, shards_left, None) => format!("; repair has {shards_left} shards left"),
     };
     (
@@ -241,18 +244,18 @@ fn describe_tolerance(
     };
     match (current_tolerance.nodes, current_tolerance.disks) {
         (0, 0) if are_all_in_service && planned_tolerance.disks == 0 => {
-            "no node or disk may be lost".to_owned()
+            "the cluster cannot tolerate a node or disk failure".to_owned()
         }
-        (0, 0) => "no further node or disk may be lost".to_owned(),
+        (0, 0) => "the cluster cannot tolerate another node or disk failure".to_owned(),
         (0, disk_count) => format!(
-            "{} may be lost, but no node",
+            "the cluster can tolerate losing {}, but no node",
             format_count(disk_count, "disk")
         ),
         (node_count, disk_count) if node_count == disk_count => {
-            format!("any {node_count}{qualifier} may be lost")
+            format!("the cluster can tolerate losing any {node_count}{qualifier}")
         }
         (node_count, disk_count) => format!(
-            "{} or {} may be lost",
+            "the cluster can tolerate losing {} or {}",
             format_count(node_count, "node"),
             format_count(disk_count, "disk")
         ),
@@ -284,17 +287,21 @@ fn check_metadata(health: &Health) -> Option<Finding> {
             (Some(0), false) => (
                 State::Critical,
                 format!(
-                    "No other metadata replica may be lost: {unreachable_replicas} is not responding."
+                    "The cluster cannot tolerate another metadata replica failure: \
+                     {unreachable_replicas} is not responding."
                 ),
             ),
             (Some(0), true) if health.has_all_replicas() => (
                 State::Warning,
-                "No metadata replica may be lost: the cluster has fewer than three replicas."
+                "The cluster cannot tolerate a metadata replica failure: it has fewer than three \
+                 replicas."
                     .to_owned(),
             ),
             (Some(0), true) => (
                 State::Warning,
-                "No metadata replica may be lost: a replica is still catching up.".to_owned(),
+                "The cluster cannot tolerate a metadata replica failure: a replica is still \
+                 catching up."
+                    .to_owned(),
             ),
             (Some(_), false) => (
                 State::Warning,
@@ -363,7 +370,7 @@ fn check_gateways(health: &Health) -> Option<Finding> {
 /// Reports conditions under which the reported fault tolerance may be too high.
 fn check_stripes(health: &Health) -> Option<Finding> {
     if !health.stripes.is_complete {
-        let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses \
+        let text = "Not all stripes could be checked in time, so the cluster may tolerate fewer failures \
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
@@ -373,8 +380,8 @@ fn check_stripes(health: &Health) -> Option<Finding> {
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let shards_left = repair::sum(&health.status).shards_left;
     let text = format!(
-        "{shards_left} missing or damaged shards are being rebuilt; until that finishes, their objects survive \
-         fewer losses."
+        "{shards_left} missing or damaged shards are being rebuilt; until that finishes, the \
+         affected objects have reduced redundancy."
     );
     (is_no_shard_moving && shards_left > 0).then_some((State::Warning, text))
 }
@@ -580,17 +587,21 @@ mod tests {
         };
         assert_eq!(
             rate_with_nodes_down(0),
-            (State::Ok, "All 14 nodes are up; any 4 may be lost.".into())
+            (
+                State::Ok,
+                "All 14 nodes are up; the cluster can tolerate losing any 4.".into()
+            )
         );
         assert_eq!(
             rate_with_nodes_down(1),
             (
                 State::Warning,
-                "Of 14 nodes, n1 is not responding; any 3 more may be lost.".into()
+                "Of 14 nodes, n1 is not responding; the cluster can tolerate losing any 3 more."
+                    .into()
             )
         );
-        let expected = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); no further node or disk may be \
-             lost.";
+        let expected = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); the cluster cannot tolerate \
+             another node or disk failure.";
         assert_eq!(rate_with_nodes_down(4), (State::Critical, expected.into()));
         assert!(
             matches!(rate_with_nodes_down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
@@ -603,15 +614,15 @@ mod tests {
         let ok = |text: &str| (State::Ok, text.to_owned());
         assert_eq!(
             rate(cluster(1, 4, GIB)),
-            ok("The only node is up; any 1 disk may be lost, but no node.")
+            ok("The only node is up; the cluster can tolerate losing any 1 disk, but no node.")
         );
         assert_eq!(
             rate(cluster(3, 3, GIB)),
-            ok("All 3 nodes are up; no node or disk may be lost.")
+            ok("All 3 nodes are up; the cluster cannot tolerate a node or disk failure.")
         );
         assert_eq!(
             rate(cluster(4, 16, GIB)),
-            ok("All 4 nodes are up; any 1 node or any 4 disks may be lost.")
+            ok("All 4 nodes are up; the cluster can tolerate losing any 1 node or any 4 disks.")
         );
         let mut single_host = cluster(1, 4, GIB);
         first_disk(&mut single_host).healthy = false;
@@ -758,7 +769,7 @@ mod tests {
         assert_eq!(verdict.state, State::Warning);
         assert_eq!(
             verdict.summary,
-            "13 nodes are up, and n1 is out; any 3 more may be lost."
+            "13 nodes are up, and n1 is out; the cluster can tolerate losing any 3 more."
         );
         assert!(
             verdict.details[0].contains("`tenfour admin node return 1`"),
@@ -779,7 +790,9 @@ mod tests {
         status.repair.insert(NodeId(2), progress);
         let (_, summary) = rate(status);
         assert!(
-            summary.ends_with("any 3 more may be lost; repair needs about 5 min more."),
+            summary.ends_with(
+                "the cluster can tolerate losing any 3 more; repair will finish in about 5 min."
+            ),
             "{summary}"
         );
     }
@@ -791,7 +804,7 @@ mod tests {
         assert!(verdict.summary.contains(" for objects"), "{verdict:?}");
         assert_eq!(
             verdict.findings,
-            ["All 14 nodes are up; any 4 may be lost."]
+            ["All 14 nodes are up; the cluster can tolerate losing any 4."]
         );
         assert_eq!(rate(cluster(14, 14, 85 * GIB)).0, State::Warning);
     }

@@ -75,13 +75,13 @@ impl Policy {
                 .filter(|condition| is_never_satisfied(statement, condition));
             let condition_problems = unsatisfiable_conditions.map(|condition| {
                 format!(
-                    "requests for its actions never have the condition key {}",
+                    "the condition key {} is never present in requests for the statement's actions",
                     condition.key
                 )
             });
             let action_problem = (is_s3_only(statement)
                 && !statement.actions.list.iter().any(is_s3_action))
-            .then(|| "none of its actions exist".to_owned());
+            .then(|| "none of the statement's actions exist".to_owned());
             findings.extend(
                 principals
                     .filter_map(&unmatchable_reason)

@@ -287,10 +287,9 @@ impl Source for RelaySource {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        let hashers = self
-            .hashers
-            .take()
-            .ok_or_else(|| SourceError::Malformed("the source was already finished".into()))?;
+        let hashers = self.hashers.take().ok_or_else(|| {
+            SourceError::Malformed("internal error: the copy source was finalized twice".into())
+        })?;
         Ok(BodySummary {
             etag: digests.etag,
             checksums: hashers.finish(&digests),

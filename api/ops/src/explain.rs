@@ -49,7 +49,8 @@ pub fn validate_condition_key(key: &str) -> Result<(), ExplainError> {
         .any(|reserved_key| reserved_key.eq_ignore_ascii_case(key))
     {
         return Err(invalid_query_error(
-            "the time cannot be set; the current time is always used",
+            "the request time cannot be overridden; policies are always evaluated at the current \
+             time",
         ));
     }
     if key.contains(':') {
@@ -245,7 +246,8 @@ mod tests {
         };
         assert_eq!(
             explain(&config, &query_with_time).unwrap_err().to_string(),
-            "the time cannot be set; the current time is always used"
+            "the request time cannot be overridden; policies are always evaluated at the current \
+             time"
         );
     }
 

@@ -40,7 +40,10 @@ pub(super) enum LoginError {
     Rejected,
     /// Both ends support encryption and the gateway requested it, but the connection is not
     /// encrypted.
-    #[error("encryption was downgraded by something between the client and this gateway")]
+    #[error(
+        "the connection is unencrypted although both ends support encryption: an intermediary may \
+         have downgraded it"
+    )]
     EncryptionDowngraded,
     #[error("connection error: {0}")]
     Connection(#[from] ConnectionError),

@@ -344,9 +344,10 @@ impl SessionContext {
             match body.next().await {
                 Some(data) => writer.push(&data?).await?,
                 None => {
-                    return Err(
-                        ReadError::Unavailable("the object's data ended early".to_owned()).into(),
-                    );
+                    return Err(ReadError::Unavailable(
+                        "the object's data ended before its expected size was reached".to_owned(),
+                    )
+                    .into());
                 }
             }
         }

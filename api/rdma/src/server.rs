@@ -254,7 +254,8 @@ impl PendingClient {
             }
             None => {
                 return tracing::debug!(
-                    "evicted a client before it was connected: too many unauthenticated connections"
+                    "closed an RDMA client's connection before login: too many unauthenticated \
+                     connections"
                 );
             }
         };

@@ -168,12 +168,12 @@ impl Session {
                 tracing::warn!(
                     connection = connection_id,
                     user = self.context.requester.access_key,
-                    end = %end_reason,
+                    reason = %end_reason,
                     "closing an RDMA client's connection after a protocol error"
                 );
             }
             end_reason => {
-                tracing::debug!(connection = connection_id, end = %end_reason, "an RDMA client's session ended");
+                tracing::debug!(connection = connection_id, reason = %end_reason, "an RDMA client's session ended");
             }
         }
     }
@@ -280,7 +280,7 @@ impl Session {
             0..0
         };
         if content_range.start > content_range.end {
-            return Err(SessionEnd::Protocol("the slot's content is truncated"));
+            return Err(SessionEnd::Protocol("the request in the slot is truncated"));
         }
         let slot_request = SlotRequest {
             index: slot_index as u16,

@@ -87,7 +87,8 @@ impl Report {
             ..
         } = self;
         println!(
-            "\n  CPU ms: CPU time of the gateway, or of all --pids, per {} object.",
+            "\n  CPU ms: CPU time per {} object, of the gateway (or of the processes given with \
+             --pids).",
             ByteSize(self.object_bytes)
         );
         println!(

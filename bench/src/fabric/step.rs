@@ -173,7 +173,7 @@ impl Driver {
         drop((send_completion, write_completion));
         match acknowledgement {
             Received::Message(acknowledgement) if &acknowledgement[..] == b"done" => Ok(()),
-            _ => bail!("the peer did not confirm that the grant was sealed"),
+            _ => bail!("the peer did not confirm that it revoked access to the granted buffer"),
         }
     }
 

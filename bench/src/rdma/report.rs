@@ -68,9 +68,8 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
     };
     table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
-        "\n  client … all: CPU µs per operation, of this process and of all server processes of \
-         each role. The client's CPU and ops/s include\n  preparing a PUT's data in memory and \
-         verifying a GET's data; the latencies include only the latter."
+        "\n  Columns 'client' to 'all': CPU µs per operation, by role. Client CPU and ops/s \
+         include PUT preparation and GET\n  verification; latencies include only GET verification."
     );
     if roles.iter().any(|role| role == SERVER_ROLE) {
         println!(

@@ -117,7 +117,10 @@ fn fetch_newer_map(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<Clus
     let ClusterResponse::Map(map) = reply.response else {
         bail!("unexpected response to a map query")
     };
-    Ok((map.context("there is no newer map")?, reply.bytes))
+    Ok((
+        map.context("the metadata service returned no newer cluster map")?,
+        reply.bytes,
+    ))
 }
 
 fn send_heartbeat(group: &ClusterGroup, node_id: u32, leader_uptime: Duration) -> Result<u64> {
@@ -219,7 +222,7 @@ fn measure_disk_loss(
     }
     ensure!(
         !slots_by_disk.is_empty(),
-        "no slots moved off the lost disk"
+        "no placement group slots were reassigned from the lost disk"
     );
     let epoch = map.epoch;
     let repair_commands = slots_by_disk
@@ -255,7 +258,10 @@ fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Me
     let start_time = Instant::now();
     let moves = next_moves(&map, map.max_concurrent_moves());
     let elapsed = start_time.elapsed();
-    ensure!(!moves.next.is_empty(), "no slots move to the new node");
+    ensure!(
+        !moves.next.is_empty(),
+        "the balancer assigned no placement group slots to the new node"
+    );
     Ok(time_measurement(
         "node addition: one balancer step",
         elapsed,

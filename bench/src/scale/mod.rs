@@ -99,7 +99,7 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     if !violations.is_empty() {
         let row_count: usize = tables.iter().map(ScalingTable::len).sum();
         bail!(
-            "{} of {row_count} measurements grow faster than allowed: {}",
+            "{} of {row_count} measurements grow faster with scale than their limits allow: {}",
             violations.len(),
             violations.join("; ")
         );

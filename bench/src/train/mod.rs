@@ -368,7 +368,9 @@ impl Bench<'_> {
             transport: transport.name.clone(),
             operations: total_stats.requests(),
             bytes: total_stats.bytes,
-            latency: slowest_tenant_stats.context("there is no tenant")?.clone(),
+            latency: slowest_tenant_stats
+                .context("the tenants workload ran with no tenants")?
+                .clone(),
             cost,
             gpu_idle_time: None,
             cache_hits: None,

@@ -218,7 +218,12 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
         gateway.shutdown().await;
         let stats = stats?;
         let is_unreadable = stats.max_missing > PARITY_SHARDS;
-        Ok(is_unreadable.then(|| format!("a stripe lacks {} shards", stats.max_missing)))
+        Ok(is_unreadable.then(|| {
+            format!(
+                "a stripe is unreadable: {} of its shards are missing",
+                stats.max_missing
+            )
+        }))
     })
     .await
 }
@@ -274,6 +279,7 @@ async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
         widths.max_missing,
     );
     Ok(Some(format!(
-        "{full_stripes} of {total_stripes} stripes have all shards intact; the worst lacks {max_missing}"
+        "{full_stripes} of {total_stripes} stripes have all shards intact; the most degraded \
+         stripe is missing {max_missing}"
     )))
 }

@@ -71,7 +71,8 @@ impl ElectionMonitor {
             self.last_all_voting_us = now_us;
         } else if time_without_all_voters > VOTING_TIMEOUT {
             let text = format!(
-                "for {} s, there was no moment at which all metadata replicas voted in every group",
+                "timed out after {} s waiting for all metadata replicas to be voters in every \
+                 group",
                 time_without_all_voters.as_secs()
             );
             self.violations.push(Violation {

@@ -109,15 +109,15 @@ pub async fn inject_faults(
                 let start_us = journal.now_us();
                 let start_result = match fault.kind {
                     _ if !is_ready => Err(anyhow!(
-                        "skipped: some stripes do not survive the loss of a node yet"
+                        "skipped: some stripes cannot tolerate a node failure yet"
                     )),
                     FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
                         "skipped: wiping this replica would leave a metadata group without a majority, because \
                      another replica is not a voter yet"
                     )),
                     FaultKind::WipeNode if !is_small && !can_lose_shards(metadata).await => Err(anyhow!(
-                        "skipped: a stripe that was written while many nodes were down would not \
-                     survive the loss of two of the nodes that hold it"
+                        "skipped: a stripe that was written while many nodes were down could not \
+                         tolerate two node failures"
                     )),
                     _ => start_fault(cluster, &fault, fault_index as u16, &mut random),
                 };

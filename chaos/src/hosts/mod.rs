@@ -109,7 +109,7 @@ async fn lose_hosts_and_grow(
     let shapes = count_shapes(metadata).await?;
     ensure!(
         shapes.keys().max().copied() == Shape::new(8),
-        "three hosts stored {shapes:?}"
+        "expected 8+4 as the widest stripe shape on three hosts, but found {shapes:?}"
     );
 
     let new_hosts = INITIAL_HOSTS + 1..=ALL_HOSTS;
@@ -122,7 +122,7 @@ async fn lose_hosts_and_grow(
     println!("stripes by shape: {shapes:?}");
     ensure!(
         shapes.contains_key(&Shape::FULL),
-        "five hosts stored no full stripe"
+        "expected 10+4 stripes on five hosts, but none was stored"
     );
     Ok(())
 }
@@ -226,7 +226,7 @@ impl Load {
             self.acknowledged.borrow_mut().push((key, body));
             sleep(PUT_PAUSE).await;
         }
-        bail!("the object numbers are used up")
+        bail!("the writer ran out of object numbers")
     }
 
     /// Waits for further PUTs, and then reads every acknowledged object, without retries.

@@ -81,12 +81,12 @@ impl VersionRegistry {
         match state.key_and_value_by_etag.get(&etag.to_string()) {
             Some((stored_key, value)) if stored_key == key && value.bytes() == size => Ok(*value),
             Some((stored_key, value)) => Err(format!(
-                "got {etag} with {size} bytes on {key}, but it was stored on {stored_key} with {} \
-                 bytes",
+                "the read of {key} returned ETag {etag} ({size} bytes), but that ETag was written \
+                 to {stored_key} with {} bytes",
                 value.bytes()
             )),
             None => Err(format!(
-                "got {etag} with {size} bytes, which was never stored"
+                "the read returned ETag {etag} ({size} bytes), which matches no write"
             )),
         }
     }

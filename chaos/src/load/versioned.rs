@@ -453,9 +453,10 @@ fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
         (404, None) if matches!(error_code(error), "" | "NoSuchKey") => Outcome::Saw(None),
         (404, Some(_)) if matches!(error_code(error), "" | "NoSuchVersion") => Outcome::Saw(None),
         (405, Some(version)) if version.is_marker() => Outcome::Saw(Some(version)),
-        (405, _) => {
-            Outcome::Wrong("a version that is not a delete marker was reported as one".to_owned())
-        }
+        (405, _) => Outcome::Wrong(
+            "the response reports a delete marker for a version that is not a delete marker"
+                .to_owned(),
+        ),
         _ => Outcome::Failed(error.to_string()),
     }
 }

@@ -90,13 +90,14 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
         None => problems.push("some objects cannot be read until nodes return".to_owned()),
         Some(Tolerance { nodes, .. }) if nodes < required_tolerance.nodes => {
             problems.push(format!(
-                "only {nodes} more nodes may be lost, but {} are required",
+                "the cluster can tolerate only {nodes} more node failures, but {} are required",
                 required_tolerance.nodes
             ));
         }
         Some(Tolerance { disks, .. }) if disks < required_disks => {
             problems.push(format!(
-                "only {disks} more disks may be lost, but {required_disks} are required"
+                "the cluster can tolerate only {disks} more disk failures, but {required_disks} \
+                 are required"
             ));
         }
         Some(_) if !health.stripes.is_complete && health.unavailable_groups.is_empty() => {
@@ -115,7 +116,9 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
         // three replicas (as on a single host). This passes if the check requires no tolerance of
         // node failures.
         Some(0) if required_tolerance.nodes == 0 && health.has_all_replicas() => {}
-        Some(0) => problems.push("no other metadata replica may be lost".to_owned()),
+        Some(0) => {
+            problems.push("the cluster cannot tolerate another metadata replica failure".to_owned())
+        }
         Some(_) => {}
     }
     let status = &health.status;
@@ -136,10 +139,11 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
     let Tolerance { nodes, disks } = health.tolerance.unwrap_or_default();
     let tolerated_replica_failures = health.tolerated_replica_failures().unwrap_or(0);
     let mut summary = format!(
-        "{nodes} more nodes and {tolerated_replica_failures} metadata replicas may be lost"
+        "can tolerate {nodes} more node failures and {tolerated_replica_failures} metadata \
+         replica failures"
     );
     if required_tolerance.disks.is_some() || disks != nodes {
-        summary += &format!("; {disks} more disks may be lost");
+        summary += &format!("; can tolerate {disks} more disk failures");
     }
     Ok(summary + &failures_suffix)
 }
@@ -277,16 +281,16 @@ mod tests {
         let with_nodes_down = |down_count| health(build_status(14, 14, down_count));
         assert_eq!(
             check_result(&with_nodes_down(0), 4, None).unwrap(),
-            "4 more nodes and 1 metadata replicas may be lost"
+            "can tolerate 4 more node failures and 1 metadata replica failures"
         );
         assert!(
             check_result(&with_nodes_down(2), 2, None)
                 .unwrap()
-                .ends_with("may be lost; down: n1, n2")
+                .ends_with("replica failures; down: n1, n2")
         );
         assert_eq!(
             failure_message(&with_nodes_down(2), 3),
-            "only 2 more nodes may be lost, but 3 are required; down: n1, n2"
+            "the cluster can tolerate only 2 more node failures, but 3 are required; down: n1, n2"
         );
         assert!(failure_message(&with_nodes_down(5), 0).starts_with("some objects cannot be read"));
         let mut health_with_pending_repair = with_nodes_down(0);
@@ -315,11 +319,11 @@ mod tests {
         assert!(
             check_result(&single_host_health, 0, Some(1))
                 .unwrap()
-                .ends_with("; 1 more disks may be lost")
+                .ends_with("; can tolerate 1 more disk failures")
         );
         assert_eq!(
             check_result(&single_host_health, 0, Some(2)).unwrap_err(),
-            "only 1 more disks may be lost, but 2 are required"
+            "the cluster can tolerate only 1 more disk failures, but 2 are required"
         );
         assert!(
             check_result(&single_host_health, 0, None).is_ok()
@@ -332,7 +336,7 @@ mod tests {
         );
         assert_eq!(
             failure_message(&single_replica_health, 1),
-            "no other metadata replica may be lost"
+            "the cluster cannot tolerate another metadata replica failure"
         );
     }
 
@@ -352,15 +356,16 @@ mod tests {
         });
         assert_eq!(
             failure_message(&health_with_failed_disk, 4),
-            "only 3 more nodes may be lost, but 4 are required; disks out of service: t3 of n3"
+            "the cluster can tolerate only 3 more node failures, but 4 are required; disks out of \
+             service: t3 of n3"
         );
         let health_with_silent_nodes = Health::new(
             build_status(14, 14, 1),
             [NodeId(2), NodeId(3)].into(),
             metadata_status(3, 3),
         );
-        let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the \
-             check started: n2, n3";
+        let expected = "the cluster can tolerate only 1 more node failures, but 2 are required; down: n1; no \
+             heartbeat since the check started: n2, n3";
         assert_eq!(failure_message(&health_with_silent_nodes, 2), expected);
     }
 
@@ -417,7 +422,7 @@ mod tests {
         };
         assert_eq!(
             failure_message(&with_stripes(1, 0, true), 2),
-            "only 1 more nodes may be lost, but 2 are required"
+            "the cluster can tolerate only 1 more node failures, but 2 are required"
         );
         assert_eq!(
             failure_message(&with_stripes(1, 1, true), 0),
@@ -437,7 +442,7 @@ mod tests {
         };
         assert_eq!(
             failure_with_replicas(2),
-            "no other metadata replica may be lost"
+            "the cluster cannot tolerate another metadata replica failure"
         );
         assert_eq!(failure_with_replicas(1), "a metadata group has no majority");
         let health_with_stalled_group = Health {

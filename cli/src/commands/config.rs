@@ -251,7 +251,10 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
 /// Expands the ranges in a list of names.
 fn expand_all(patterns: &[String]) -> Result<Vec<String>> {
     let expand = |pattern: &String| {
-        ensure!(!pattern.trim().is_empty(), "a name is empty");
+        ensure!(
+            !pattern.trim().is_empty(),
+            "a list of names contains an empty name"
+        );
         config::expand_ranges(pattern.trim())
     };
     Ok(patterns

@@ -168,7 +168,7 @@ impl Report {
         if !status.fences_pending.is_empty() {
             outln!(
                 session,
-                "\ngroups with pending fences: {:?}",
+                "\nmetadata groups with pending configuration changes (fences): {:?}",
                 status.fences_pending
             );
         }
@@ -382,8 +382,8 @@ fn print_counters(session: &Session, counters: &Counters) {
     let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
     outln!(
         session,
-        "\nputs {}   gets {}   hedges {} + {}   substitutes {}   reconstructions {}   bad shards \
-         {}   overloads {}",
+        "\nputs {}   gets {}   hedged writes {}   hedged reads {}   redirected shards {}   \
+         reconstructions {}   bad shards {}   overloads {}",
         counter("puts"),
         counter("gets"),
         counter("write_hedges"),
@@ -407,8 +407,8 @@ fn print_counters(session: &Session, counters: &Counters) {
     if counters.contains_key("gpu_stripes") {
         outln!(
             session,
-            "gpu: stripes {}   batches {}   no capacity {}   CPU fallbacks {}   not chosen {}   \
-             abandoned {}",
+            "gpu: stripes {}   batches {}   declined (no free buffer) {}   CPU fallbacks {}   CPU \
+             preferred {}   abandoned {}",
             counter("gpu_stripes"),
             counter("gpu_batches"),
             counter("gpu_declined"),

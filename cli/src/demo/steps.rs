@@ -300,7 +300,9 @@ impl<'a> Demo<'a> {
         self.record(
             label,
             passed,
-            format!("{full} of {stripes} stripes; the worst lacks {max_missing} shards"),
+            format!(
+                "{full} of {stripes} stripes; the most degraded is missing {max_missing} shards"
+            ),
         );
         Ok(stripe_rows.iter().map(|row| row.id).collect())
     }

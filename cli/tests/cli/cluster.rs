@@ -684,12 +684,12 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
     wait_for_check_result(
         "2",
         0,
-        "OK: 2 more nodes and 1 metadata replicas may be lost",
+        "OK: can tolerate 2 more node failures and 1 metadata replica failures",
     );
     wait_for_check_result(
         "3",
         1,
-        "FAILED: only 2 more nodes may be lost, but 3 are required",
+        "FAILED: the cluster can tolerate only 2 more node failures, but 3 are required",
     );
     cluster.stop();
     let (config_path, short_timeout_config_path) = (

@@ -157,7 +157,9 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Got, Error> {
         if !dest.shared.memory.is_writable() {
-            return Err(Error::Buffer("the memory is read-only"));
+            return Err(Error::Buffer(
+                "cannot read an object into read-only GPU memory",
+            ));
         }
         let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         loop {

@@ -59,7 +59,7 @@ fn cpu_codec_by_name(name: &str) -> Result<Arc<dyn Codec>> {
 }
 
 fn cpu_encoder(codec: Arc<dyn Codec>, reason: &str) -> Encoder {
-    tracing::info!(codec = codec.name(), why = reason, "encoding on the CPU");
+    tracing::info!(codec = codec.name(), reason, "encoding on the CPU");
     Encoder { codec, gpu: None }
 }
 
@@ -86,8 +86,8 @@ impl Encoder {
                 tracing::info!(
                     %gpu,
                     %costs,
-                    "encoding on the CPU: the GPU is not cheaper for any operation, so it was \
-                     released"
+                    "encoding on the CPU and releasing the GPU: it was not cheaper than the CPU \
+                     for any operation"
                 );
             }
             Ok(costs) => {

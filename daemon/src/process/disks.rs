@@ -214,7 +214,7 @@ async fn resolve_disk<'a>(
                 tracing::warn!(
                     configured = %configured_id,
                     %id,
-                    folder = %dir,
+                    directory = %dir,
                     "the disk directory's contents were lost; initialising it as a new disk"
                 );
                 Ok(disk_with_id(id))
@@ -226,7 +226,7 @@ async fn resolve_disk<'a>(
                 ) =>
             {
                 tracing::error!(
-                    configured = %configured_id, folder = %dir, %error,
+                    configured = %configured_id, directory = %dir, %error,
                     "the disk is lost, and stays out of service until the leftover files in its \
                      directory (a mount point) are moved away or deleted"
                 );

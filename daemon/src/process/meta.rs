@@ -59,7 +59,7 @@ async fn run_replica(
     if let Err(error) = create_private(&file.folder) {
         let dir = file.folder.display();
         tracing::warn!(
-            folder = %dir,
+            directory = %dir,
             %error,
             "failed to restrict access to the directory: other users may be able to read the \
              secret keys in it"

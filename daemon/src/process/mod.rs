@@ -99,7 +99,7 @@ fn raise_descriptor_limit(extra_descriptors: usize) {
     let required_limit = (extra_descriptors + CONNECTION_DESCRIPTORS) as u64;
     if let Some(hard_limit) = hard_limit.filter(|hard_limit| *hard_limit < required_limit) {
         tracing::warn!(
-            most = hard_limit,
+            hard_limit,
             needed = required_limit,
             "the open file limit is lower than this process may need: raise its hard limit"
         );

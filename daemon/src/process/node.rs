@@ -537,7 +537,7 @@ async fn heartbeat_loop(
                 if let Some(suppressed_count) =
                     log_limiter.admit(&error.to_string(), Instant::now().into_std())
                 {
-                    tracing::warn!(%error, left_out = suppressed_count, "failed to send a heartbeat");
+                    tracing::warn!(%error, suppressed = suppressed_count, "failed to send a heartbeat");
                 }
             }
             Ok(response) => {

@@ -79,7 +79,7 @@ pub(super) async fn replace_with_retries(
         let reason = format!("{error:#}");
         if let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now().into_std()) {
             tracing::warn!(
-                left_out = suppressed_count,
+                suppressed = suppressed_count,
                 "failed to replace replica {old_replica_id} as a voter; will retry: {reason}"
             );
         }

@@ -76,7 +76,7 @@ impl UnconfiguredDisks {
             let first_noticed_time = missing_since.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
-                    after = ?timeout.scaled(),
+                    timeout = ?timeout.scaled(),
                     "the cluster assigns this disk to the node, but the node's configuration does \
                      not list it. After the timeout, the disk will be marked lost and its shards rebuilt \
                      elsewhere. If the disk still exists, add it back to the configuration and \

@@ -30,7 +30,7 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
                     log_limiter.admit(&reason, Instant::now().into_std())
                 {
                     tracing::warn!(
-                        left_out = suppressed_count,
+                        suppressed = suppressed_count,
                         "waiting for the metadata service: {reason}"
                     );
                 }
@@ -58,7 +58,7 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
                 {
                     tracing::warn!(
                         %error,
-                        left_out = suppressed_count,
+                        suppressed = suppressed_count,
                         "metadata request failed; retrying"
                     );
                 }

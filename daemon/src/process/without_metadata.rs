@@ -52,7 +52,7 @@ pub(super) async fn serve_backups_until<T>(
                     log_limiter.admit(&reason, Instant::now().into_std())
                 {
                     tracing::warn!(
-                        left_out = suppressed_count,
+                        suppressed = suppressed_count,
                         "failed to serve the backups of the metadata: {reason}"
                     );
                 }

@@ -285,7 +285,7 @@ impl Gateway {
         self.metadata().cluster_command(finish_command).await??;
         tracing::info!(
             number,
-            after = base_number,
+            base = base_number,
             bytes = backup.bytes,
             "backed up the metadata"
         );

@@ -74,7 +74,7 @@ enum RepackError {
     Query(#[from] QueryError),
     #[error(transparent)]
     Commit(#[from] CommitError),
-    #[error("the object has changed")]
+    #[error("the object changed while it was being repacked")]
     Changed,
 }
 

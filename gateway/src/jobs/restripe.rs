@@ -159,7 +159,7 @@ impl Gateway {
                 customer_keyed,
                 ..
             } = progress;
-            tracing::info!(%group, %shape, restriped, failed, sse_c = customer_keyed, "finished a pass of restriping");
+            tracing::info!(%group, %shape, restriped, failed, sse_c = customer_keyed, "finished a restriping pass over a metadata group");
             let divisor = if restriped + failed > 0 {
                 RETRY_DAY_DIVISOR
             } else {

@@ -399,7 +399,7 @@ impl EndpointSelector {
             tracing::warn!(
                 node = %self.node,
                 %endpoint,
-                instead_of = reasons.join("; "),
+                failed_endpoints = reasons.join("; "),
                 "connected over a fallback endpoint"
             );
         }

@@ -193,7 +193,7 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<Shared>) {
             Err(reason) => {
                 tracing::debug!(
                     node = %peer.id,
-                    why = reason.to_string(),
+                    reason = reason.to_string(),
                     "failed to connect to the node"
                 );
                 if peer.dormancy.leave() {
@@ -248,7 +248,7 @@ async fn serve_connection(
     peer.link.lock().take();
     context.credits.close(&link);
     link.fail_all_requests();
-    tracing::info!(node = %peer.id, why = reason, "connection to the node closed");
+    tracing::info!(node = %peer.id, reason, "connection to the node closed");
     selector.record_disconnect(
         &endpoint,
         connected_at,

@@ -113,7 +113,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     );
     let health = cluster_info["health"].to_string();
     assert!(
-        health.contains("All 14 nodes are up; any 4 may be lost."),
+        health.contains("All 14 nodes are up; the cluster can tolerate losing any 4."),
         "{health}"
     );
     assert!(

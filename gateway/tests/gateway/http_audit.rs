@@ -274,7 +274,7 @@ async fn requests_over_rdma_are_logged_too() {
             "s3:DeleteObject",
             "arn:aws:s3:::theirs/k",
             "deny",
-            "no policy allows it",
+            "no policy allows the request",
         ],
     ];
     assert_eq!(lines, expected, "{log}");

@@ -145,7 +145,7 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
         result => return result,
     };
     tracing::info!(
-        refused = %err,
+        error = %err,
         "the CUDA driver rejected the bundled PTX; compiling the GPU kernels from source"
     );
     let device_info = super::probe::device_info(device)?;

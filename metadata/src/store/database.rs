@@ -307,7 +307,9 @@ impl Database {
             let payload = self.verify_checksum(&key, &value)?;
             let Some((group, [record_name])) = key.split_first_chunk::<2>() else {
                 return Err(self.corruption_error(
-                    "the key of a vote, purge or departure record has an invalid length".to_owned(),
+                    "invalid key length in a Raft state record (vote, log purge or replica \
+                     removal)"
+                        .to_owned(),
                 ));
             };
             let group = u16::from_be_bytes(*group);
@@ -316,7 +318,8 @@ impl Database {
             }
             let decode_error = || {
                 self.corruption_error(format!(
-                    "metadata group {group}: failed to decode its vote, purge or departure record"
+                    "metadata group {group}: failed to decode a Raft state record (vote, log \
+                     purge or replica removal)"
                 ))
             };
             let log = groups.entry(group).or_default();

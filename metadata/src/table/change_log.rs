@@ -68,7 +68,7 @@ impl ChangeLog {
                 current_file.file = None;
                 if !std::mem::replace(&mut current_file.has_failed, true) {
                     tracing::warn!(
-                        folder = %self.dir.display(),
+                        directory = %self.dir.display(),
                         %error,
                         "failed to write the change log for incremental backups; the next metadata backup will be a full one"
                     );

@@ -121,7 +121,7 @@ fn supports_read_opcode(probe: &Probe) -> bool {
 /// Aborts the process. Nothing else is safe while the kernel may still write to borrowed memory.
 fn abort_process(reason: &str) -> ! {
     tracing::error!(
-        why = reason,
+        reason,
         "io_uring failed with disk reads in flight; aborting the process"
     );
     std::process::abort()

@@ -133,8 +133,9 @@ enum NodeError {
     #[error("none of the node's endpoints is usable from this host")]
     NoRoute,
     #[error(
-        "failed to connect to {endpoint}: {error}. A node serves metadata backups only after running for 10 s without \
-         the metadata service, and only if it runs the same version as this command"
+        "failed to connect to {endpoint}: {error}. A node accepts recovery connections only after \
+         it has run for 10 s without the metadata service, and only if it runs the same version \
+         as this command"
     )]
     Connect { endpoint: String, error: PeerError },
     #[error(transparent)]

@@ -87,7 +87,7 @@ impl PeerConnections {
                     tracing::info!(
                         %node,
                         %endpoint,
-                        why = error.to_string(),
+                        reason = error.to_string(),
                         "repair failed to connect to a node"
                     );
                 }

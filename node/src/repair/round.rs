@@ -128,7 +128,7 @@ impl<'a> Round<'a> {
         )
         .await?;
         tracing::info!(
-            left = scheduler.failed_shards.count,
+            remaining = scheduler.failed_shards.count,
             "repair round finished"
         );
         Ok(self.finish(map.epoch, std::mem::take(&mut scheduler.failed_shards)))

@@ -213,7 +213,7 @@ async fn commit_override(
         .inspect_err(|error| {
             tracing::warn!(
                 stripe = %row.id,
-                refusal = %error,
+                %error,
                 "failed to record the new location of a shard that was moved to this node"
             );
         })

@@ -258,7 +258,7 @@ impl<'a> RoundScheduler<'a> {
                 command,
             };
             if let Err(error) = self.worker.metadata.commit(group, envelope).await? {
-                tracing::warn!(%group, refusal = %error, "failed to record that repaired shards are back on their assigned disks; will retry");
+                tracing::warn!(%group, %error, "failed to record that repaired shards are back on their assigned disks; will retry");
             }
         }
         Ok(())

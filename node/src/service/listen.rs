@@ -198,7 +198,7 @@ async fn serve_peer(
             let local_identity = (node_state.cluster, node_state.node);
             tracing::warn!(
                 ?hello,
-                ours = ?local_identity,
+                local = ?local_identity,
                 "rejected a peer that expects a different node or cluster"
             );
             return incoming.reject().await;

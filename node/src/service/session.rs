@@ -138,14 +138,14 @@ impl Session {
             Err(error @ SessionError::Protocol(_)) => {
                 tracing::warn!(
                     connection = self.connection.id(),
-                    end = %error,
+                    reason = %error,
                     "closing a peer's connection after a protocol violation"
                 );
             }
             Err(error) => {
                 tracing::debug!(
                     connection = self.connection.id(),
-                    end = %error,
+                    reason = %error,
                     "a peer's connection to the shard service closed"
                 );
             }

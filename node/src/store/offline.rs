@@ -51,7 +51,7 @@ impl OfflineDiskStore {
         } = run_recovery()?;
         // Check the index now, since there is no thread to rebuild it later.
         if let Err(error) = index.read_all() {
-            tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
+            tracing::warn!(directory = %dir.display(), %error, "{REBUILD_MESSAGE}");
             drop(index.recreate()?);
             RecoveredState { index, space, .. } = run_recovery()?;
         }

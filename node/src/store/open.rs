@@ -67,7 +67,7 @@ pub(super) fn recover<D: Disk>(
     // failing.
     let segments = load_segments(disk, superblock, open_result.as_ref().ok(), progress)?;
     let index = open_result.or_else(|reason| {
-        tracing::warn!(folder = %index_dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
+        tracing::warn!(directory = %index_dir.display(), reason = reason.to_string(), "{REBUILD_MESSAGE}");
         Index::create(&index_dir, superblock.generation)
     })?;
     let run_replay = |index| {
@@ -79,7 +79,7 @@ pub(super) fn recover<D: Disk>(
     let (replay, log_end) = match run_replay(index) {
         // fjall detects corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
-            tracing::warn!(folder = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
+            tracing::warn!(directory = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
             run_replay(Index::create(&index_dir, superblock.generation)?)?
         }
         result => result?,

@@ -351,7 +351,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             if is_tail_unreadable {
                 tracing::warn!(
                     segment = header.number,
-                    end = end_offset,
+                    offset = end_offset,
                     "the rest of the segment is unreadable; no more records will be appended to it"
                 );
                 return Ok(header.segment_bytes);

@@ -80,9 +80,9 @@ impl Health {
             let dir = self.dir.display();
             tracing::error!(
                 target_id = %self.disk_id,
-                folder = %dir,
-                what = operation,
-                why = %reason,
+                directory = %dir,
+                operation,
+                %reason,
                 "taking the disk out of service"
             );
             (self.on_poison)(self.disk_id);
@@ -189,7 +189,7 @@ impl<D: Disk> Shared<D> {
             let dir = self.disk.index_dir();
             tracing::error!(
                 target_id = %self.health.disk_id,
-                folder = %dir.display(),
+                directory = %dir.display(),
                 %error,
                 "{REBUILD_MESSAGE}"
             );
@@ -267,7 +267,7 @@ impl<D: Disk> Shared<D> {
 
 /// Returns a span that adds the disk's id and directory to each log line.
 pub(super) fn disk_span(disk_id: DiskId, dir: &Path) -> tracing::Span {
-    tracing::error_span!("disk", %disk_id, folder = %dir.display())
+    tracing::error_span!("disk", %disk_id, directory = %dir.display())
 }
 
 /// Spawns a named thread. If it panics, `on_panic` receives the message.

@@ -50,7 +50,7 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
         .filter(|error| error.kind() != ErrorKind::NotFound)
     {
         tracing::warn!(
-            folder = %disk.dir().display(),
+            directory = %disk.dir().display(),
             %error,
             "ignoring an unreadable topology file"
         );

@@ -135,7 +135,7 @@ fn listen_addresses_on_host(
             _ => Ipv4Addr::UNSPECIFIED.into(),
         };
         tracing::info!(
-            name, here = ?first_address, listens_at = %wildcard,
+            name, resolved = ?first_address, listen_address = %wildcard,
             "this machine's host name resolves to a loopback address; listening on all addresses \
              and advertising the name"
         );

@@ -205,7 +205,7 @@ impl Device {
         let pollers_max = core_count.min(context.vector_count().max(2) as usize);
         tracing::info!(
             device = context.name(),
-            narrowing = ?grant_method,
+            ?grant_method,
             is_software,
             "using RDMA device"
         );

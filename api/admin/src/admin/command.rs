@@ -44,9 +44,11 @@ impl Default for CommandSlots {
 impl From<InvalidCommand> for ApiError {
     fn from(error: InvalidCommand) -> Self {
         match error {
-            InvalidCommand::Unknown => {
-                Self::new("NotFound", 404, "This gateway has no such command.")
-            }
+            InvalidCommand::Unknown => Self::new(
+                "NotFound",
+                404,
+                "This gateway does not support the requested admin command.",
+            ),
             InvalidCommand::Arguments(message) => invalid_request(message),
         }
     }
@@ -67,7 +69,8 @@ impl CommandSlots {
         };
         let slot = slots.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
-                "This gateway is already running {RUNNING_MAX} such commands. Try again later."
+                "This gateway is already running {RUNNING_MAX} admin commands of this kind. Try \
+                 again later."
             );
             ApiError::new("SlowDown", 503, message)
         })?;

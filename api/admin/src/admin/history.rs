@@ -144,7 +144,8 @@ impl History {
             invalid_request(format!("Invalid seconds: must be one of {PERIODS_S:?}."))
         })?;
         if samples.is_empty() {
-            let message = "This gateway keeps no history. Enable its console to keep one.";
+            let message = "This gateway keeps no metrics history. Enable its console (`console` in \
+                 gateway.toml) to keep one.";
             return Err(ApiError::new("NotRemembered", 404, message));
         }
         let pairs = samples.iter().zip(samples.iter().skip(1));

@@ -140,8 +140,9 @@ pub async fn usable_buckets(
         .parameters
         .get("token")
         .map_or(Some(Position::default()), Position::parse);
-    let position = position
-        .ok_or_else(|| invalid_request("Invalid token: pass the `next` of the previous page."))?;
+    let position = position.ok_or_else(|| {
+        invalid_request("Invalid pagination token: pass the `next` value from the previous page.")
+    })?;
     let prefix = call.parameters.get("prefix").unwrap_or_default().to_owned();
     let sees_all = may_in_cluster(call, identity, config, GET_CLUSTER);
     let inputs = (config.clone(), call.signer()?.0.clone(), identity.clone());

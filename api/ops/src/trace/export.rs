@@ -165,7 +165,7 @@ impl Shared {
                 let endpoint = &self.config.endpoint;
                 tracing::warn!(
                     endpoint,
-                    why = reason,
+                    reason,
                     "failed to export traces to the collector; the spans are dropped and counted in trace_spans_dropped"
                 );
             }

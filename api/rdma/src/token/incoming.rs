@@ -245,10 +245,9 @@ impl Source for TokenSource {
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        let hashers = self
-            .hashers
-            .take()
-            .ok_or_else(|| SourceError::Malformed("the body was already finished".into()))?;
+        let hashers = self.hashers.take().ok_or_else(|| {
+            SourceError::Malformed("internal error: the request body was finalized twice".into())
+        })?;
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }

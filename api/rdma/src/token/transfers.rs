@@ -158,7 +158,9 @@ impl NegotiatedTransfer {
         let (exposed_buffer, permit) = self.staging.take().ok_or(TransferError::NoSuchTransfer)?;
         let buffer = exposed_buffer.revoke();
         let buffer = buffer.ok_or_else(|| {
-            TransferError::Failed("the device did not release the memory".to_owned())
+            TransferError::Failed(
+                "the RDMA device failed to deregister the transfer's buffer".to_owned(),
+            )
         })?;
         Ok(TokenSource::from_staging_buffer(
             buffer,

@@ -272,10 +272,9 @@ where
     }
 
     fn verify_hashes(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        let hashers = self
-            .hashers
-            .take()
-            .ok_or_else(|| SourceError::Malformed("the body was already finished".into()))?;
+        let hashers = self.hashers.take().ok_or_else(|| {
+            SourceError::Malformed("internal error: the request body was finalized twice".into())
+        })?;
         let checksums = hashers.finish(&digests);
         if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);

@@ -60,7 +60,7 @@ fn late_response_body(response: &HttpResponse) -> Bytes {
     if !response.status().is_success() {
         warn!(
             status = response.status().as_u16(),
-            answer = %String::from_utf8_lossy(&body),
+            response = %String::from_utf8_lossy(&body),
             "an object copy failed after status 200 had been sent to the client"
         );
     }

@@ -284,7 +284,7 @@ impl Handler {
                 %method,
                 path = tracker.path(),
                 id = request_id,
-                answer = %String::from_utf8_lossy(&body),
+                response = %String::from_utf8_lossy(&body),
                 "S3 request failed with an internal error"
             );
         }

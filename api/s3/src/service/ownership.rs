@@ -73,7 +73,7 @@ impl Operations {
         let new_ownership = Ownership::from_name(object_ownership.as_str());
         let new_ownership = new_ownership.ok_or_else(|| {
             to_s3_error(malformed_xml(
-                "unknown setting for the ownership of objects",
+                "ObjectOwnership must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter",
             ))
         })?;
         if new_ownership == Ownership::BucketOwnerEnforced {

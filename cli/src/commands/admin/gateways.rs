@@ -71,7 +71,8 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
     }
     outln!(
         session,
-        "ended the lease of gateway {name:?}; data deleted since its last heartbeat can now be reclaimed"
+        "ended the lease of gateway {name:?}; the space of objects deleted since its last \
+         heartbeat can now be reclaimed"
     );
     Ok(())
 }

@@ -239,13 +239,14 @@ async fn verify(session: &Session, fabric: Fabric) -> Result<()> {
         .await?;
     outln!(
         session,
-        "{stripes} stripes; {full} with all shards intact; the worst lacks {max_missing}"
+        "{stripes} stripes; {full} with all shards intact; the most degraded is missing \
+         {max_missing}"
     );
     session.set_result(
         json!({ "stripes": stripes, "full_width_stripes": full, "max_missing_shards": max_missing }),
     );
     if full < stripes {
-        bail!("{} stripes are below full width", stripes - full);
+        bail!("{} stripes have missing or damaged shards", stripes - full);
     }
     Ok(())
 }

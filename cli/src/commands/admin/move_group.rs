@@ -46,7 +46,8 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         commit_cluster_command(&metadata, ClusterCommand::CancelMove).await?;
         outln!(
             session,
-            "the move is cancelled, unless the new replica is already a voter"
+            "cancelled the move of the metadata group; if the new replica is already a voter, the \
+             move completes anyway"
         );
         return Ok(());
     }

@@ -139,7 +139,8 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             );
             if tolerance_after.is_none() {
                 bail!(
-                    "without replica {replica} there is no majority; start the other replicas first"
+                    "cannot remove replica {replica}: the remaining reachable replicas would not \
+                     form a majority; start the other replicas first"
                 );
             }
             if tolerance_after < tolerance_before && !force {
@@ -194,7 +195,7 @@ async fn change_voters(
 
 fn with_retry_hint(error: &MetadataError) -> anyhow::Error {
     let hint = if error.is_retryable() {
-        "; nothing was lost, run the same command again"
+        "; it is safe to run the same command again"
     } else {
         ""
     };

@@ -30,12 +30,13 @@ pub async fn run(session: &Session, arguments: StripesArguments) -> Result<()> {
     match usize::from(map.node_losses) {
         0 => outln!(
             session,
-            "stripes are shortened once the cluster is at level 4 and has placement groups"
+            "shortened stripes (fewer than 10 data shards) are not used until the cluster is at \
+             feature level 4 and has placement groups"
         ),
         node_losses if node_losses > map.intended_node_tolerance() => {
             outln!(
                 session,
-                "surviving the loss of {node_losses} takes at least {} nodes",
+                "tolerating {node_losses} node failures requires at least {} nodes",
                 node_losses + 1
             );
         }

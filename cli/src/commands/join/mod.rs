@@ -126,7 +126,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .hosts
         .iter()
         .find(|host| host.id == assignment.id)
-        .context("this host is missing from the updated configuration")?;
+        .context("this host is missing from the updated cluster configuration")?;
     let roles: Vec<&str> = this_host.roles().collect();
     let replica_addresses: Vec<HostPort> = metadata
         .replicas()
@@ -366,7 +366,7 @@ fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
         .hosts
         .iter()
         .find(|host| host.id == assignment.id)
-        .context("this host is missing from the updated configuration")?;
+        .context("this host is missing from the updated cluster configuration")?;
     if this_host.roles().any(|role| role == "meta") {
         let replica_config: MetaFile = shared_config
             .process_config(this_host, "meta")?

@@ -76,7 +76,7 @@ async fn run_repeatedly(
             Runner::Remote(command) if operation.is_check() => {
                 let max_wait = check::REMOTE_CHECK_TIMEOUT.scaled();
                 let result = tokio::time::timeout(max_wait, command.run(terminal)).await;
-                result.context("the gateway did not finish the check in time")??;
+                result.context("timed out waiting for the gateway to run the health check")??;
             }
             Runner::Remote(command) => command.run(terminal).await?,
         }

@@ -13,7 +13,7 @@ pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
     if let Error::Untrusted(reason) = error {
         tracing::warn!(
             connection = core.connection.id(),
-            why = reason,
+            reason,
             "closing the connection to a gateway that violated the protocol"
         );
     }

@@ -177,7 +177,8 @@ impl SchedulerTask {
         if let Some(number) = self.full_backup.cancel_if_blocking(can_take_incremental) {
             tracing::info!(
                 number,
-                "restarting the full metadata backup: incremental backups could not build on the running one"
+                "restarting the full metadata backup: the one in progress cannot serve as a base \
+                 for incremental backups"
             );
             self.observed_backups.last_failed_number = number;
         }

@@ -174,7 +174,7 @@ impl LifecycleScanner {
             Err(CommitError::Rejected(rejection)) => {
                 tracing::debug!(
                     key = key.as_str(),
-                    refusal = %rejection,
+                    error = %rejection,
                     "the metadata service rejected the removal of an expired version or upload"
                 );
                 Ok(false)

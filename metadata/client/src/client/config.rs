@@ -186,6 +186,6 @@ fn apply_deltas(config: &Config, deltas: &[Arc<Delta>]) -> Option<Config> {
 
 fn too_many_changes_error() -> MetadataError {
     MetadataError::Unavailable(
-        "buckets and users changed faster than they could be loaded".to_owned(),
+        "failed to load buckets and users: too many concurrent changes".to_owned(),
     )
 }

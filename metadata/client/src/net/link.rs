@@ -64,7 +64,7 @@ impl LinkError {
         if let Some(suppressed_count) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
             tracing::warn!(
                 error = %self,
-                left_out = suppressed_count,
+                suppressed = suppressed_count,
                 "failed to communicate with a replica of the metadata service"
             );
         }

@@ -209,7 +209,7 @@ impl Client {
                 group = self.shared.group,
                 peer = self.peer,
                 entries = entry_count,
-                took = ?elapsed,
+                ?elapsed,
                 "a lagging replica caught up from the log"
             );
         }

@@ -108,7 +108,7 @@ fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterComm
     }
     tracing::info!(
         slots = moves.len(),
-        left = plan.remaining,
+        remaining = plan.remaining,
         epoch = %map.epoch,
         "rebalancing: started moving placement group slots to other disks"
     );

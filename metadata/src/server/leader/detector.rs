@@ -94,7 +94,10 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             lease_timeout,
         ));
         for command in commands {
-            tracing::info!(?command, "failure detector issued a command");
+            tracing::info!(
+                ?command,
+                "the failure detector is proposing a cluster state change"
+            );
             let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
                 continue;
             };

@@ -90,7 +90,7 @@ async fn commit_pending_fences(
         match metadata.commit(group, envelope).await {
             Ok(Ok(_)) => last_committed_fence = Some(fence_number),
             Ok(Err(rejection)) => {
-                tracing::error!(%group, number = fence_number, refusal = %rejection, "a metadata group rejected a cluster configuration change (fence)");
+                tracing::error!(%group, number = fence_number, error = %rejection, "a metadata group rejected a cluster configuration change (fence)");
                 break;
             }
             Err(error) => {

@@ -64,8 +64,8 @@ async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
             {
                 tracing::warn!(
                     %group,
-                    why = error.to_string(),
-                    left_out = suppressed_count,
+                    reason = error.to_string(),
+                    suppressed = suppressed_count,
                     "failed to start a metadata group on this replica; will retry"
                 );
             }

@@ -65,8 +65,8 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             && let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now())
         {
             tracing::warn!(
-                why = reason,
-                left_out = suppressed_count,
+                reason,
+                suppressed = suppressed_count,
                 "failed to update metadata group locations; will retry"
             );
         }
@@ -90,7 +90,7 @@ async fn advance_move(
             group, from, to, ..
         } = *group_move;
         tracing::warn!(
-            %group, from, to, why = %reason,
+            %group, from, to, %reason,
             "aborting the move of a metadata group: its next step has been rejected for ten minutes"
         );
         commit_command(core, ClusterCommand::CancelMove).await;

@@ -66,8 +66,8 @@ pub(super) fn next_move(
             {
                 tracing::debug!(
                     %group,
-                    many = source_load,
-                    few = destination_load,
+                    source_load,
+                    destination_load,
                     "planned the move of a metadata group"
                 );
                 return Some((*group, *source, *destination));

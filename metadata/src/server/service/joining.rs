@@ -68,7 +68,7 @@ pub(super) async fn serve_join_request(
                 let reason = error.to_string();
                 tracing::warn!(
                     token = format!("{token_id:016x}"),
-                    why = reason,
+                    reason,
                     "rejected a join request"
                 );
                 outbox.enqueue(|out| RequestError::Rejected(reason).write(out, request.id, 0));

@@ -445,7 +445,10 @@ enum MemberError {
          removed, stop it"
     )]
     NotInClusterGroup { id: u64, reporter_id: u64 },
-    #[error("replica {0} is not at the address of any member: add it with `tenfour admin replica`")]
+    #[error(
+        "replica {0} is not a member, and no member has its address: add it with `tenfour admin \
+         replica`"
+    )]
     UnknownAddress(u64),
     #[error("replica {0} has left the cluster: move its directory aside so that it can rejoin")]
     Removed(u64),

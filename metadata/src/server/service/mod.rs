@@ -82,8 +82,8 @@ pub(super) async fn listen(core: Arc<ReplicaCore>, listener: TcpListener) {
                     {
                         tracing::info!(
                             from = %peer_address,
-                            why = error.to_string(),
-                            left_out = suppressed_count,
+                            reason = error.to_string(),
+                            suppressed = suppressed_count,
                             "closed a connection to this metadata replica after an error"
                         );
                     }

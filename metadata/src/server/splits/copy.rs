@@ -44,7 +44,8 @@ pub(super) enum CopyError {
     Store(#[from] StoreError),
     /// The copy cannot advance: the group needs a new copy, or a snapshot from another replica.
     #[error(
-        "this replica's copy of the metadata group cannot be brought to the log entry of the split"
+        "cannot advance this replica's copy of the metadata group to the split point: log entries \
+         are missing"
     )]
     LogGap,
     #[error("the thread that copies the metadata group for a split panicked")]
@@ -95,7 +96,7 @@ impl GroupCopy {
         });
         let (tables, (group, last_applied)) = match load_result {
             Err(TableError::Damaged(reason) | TableError::Corrupt(reason)) => {
-                tracing::warn!(%child, why = reason, "the copy made for a metadata group split is damaged; discarding it");
+                tracing::warn!(%child, reason, "the copy made for a metadata group split is damaged; discarding it");
                 return Ok(None);
             }
             load_result => load_result?,

@@ -53,8 +53,8 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFac
         let reason = error.to_string();
         if let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now()) {
             tracing::warn!(
-                why = reason,
-                left_out = suppressed_count,
+                reason,
+                suppressed = suppressed_count,
                 "failed to advance the split of a metadata group; will retry"
             );
         }

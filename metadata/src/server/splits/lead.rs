@@ -136,7 +136,7 @@ async fn advance_split(
             if is_ready_to_divide
                 && evaluate_on_local_table(core, parent, is_backfilled).await == Some(true)
             {
-                tracing::info!(%parent, %child, "dividing the keys of a metadata group");
+                tracing::info!(%parent, %child, "splitting a metadata group: assigning half of its keys to the new group");
                 commit_cluster_command(
                     metadata,
                     ClusterCommand::DivideGroup {

@@ -181,7 +181,7 @@ fn spawn_bootstrap(
         let members = initial_members(&core).await;
         while let Err(error) = finish_bootstrap(&core, &members, &command).await {
             tracing::warn!(
-                why = error.to_string(),
+                reason = error.to_string(),
                 "cluster bootstrap is not complete yet; will retry"
             );
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -61,7 +61,7 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
         result
             .inspect_err(|error| {
                 tracing::debug!(
-                    place = %path.display(),
+                    path = %path.display(),
                     %error,
                     "failed to write a bootstrap marker"
                 );
@@ -71,7 +71,7 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
     let written_count = paths.iter().filter(|path| try_write(path)).count();
     if written_count == 0 && !paths.is_empty() {
         tracing::warn!(
-            places = ?paths,
+            ?paths,
             "failed to write any bootstrap marker: make sure that no replica is configured with \
              `bootstrap = true`, or an empty cluster will be created if all replicas lose their \
              stores"
@@ -106,7 +106,7 @@ pub(in crate::server) async fn resolve_empty_store(
     let warning_loop = async {
         loop {
             tracing::warn!(
-                folder = %dir, notes = ?marker_paths,
+                directory = %dir, markers = ?marker_paths,
                 "this replica's store is empty, but the cluster was already bootstrapped: check \
                  that its disk is mounted. Querying the other replicas"
             );

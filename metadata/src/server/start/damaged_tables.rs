@@ -77,9 +77,9 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         if let Some(suppressed_count) = log_limiter.admit(&quorum_problem, Instant::now()) {
             tracing::error!(
                 %group,
-                why = reason,
+                reason,
                 missing = quorum_problem,
-                left_out = suppressed_count,
+                suppressed = suppressed_count,
                 "this replica's tables are damaged: some objects cannot be read. \
                  {DAMAGED_TABLES_HELP}"
             );

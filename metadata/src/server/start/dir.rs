@@ -142,7 +142,7 @@ fn open_state_machine(
     if last_applied.map(|id| id.index) >= last_purged.map(|id| id.index) {
         return Ok((state_machine, last_applied));
     }
-    let reason = "they are older than the start of the retained log";
+    let reason = "the tables are older than the start of the retained log";
     Err(match group.0 {
         0 => StoreError::Damaged {
             dir: dir.to_owned(),

@@ -85,7 +85,7 @@ async fn start_with_table_repair(
                 if let Err(error) = damaged_tables::fetch_from_peers(&config, group).await {
                     tracing::error!(
                         %group,
-                        why = reason,
+                        reason,
                         %error,
                         "failed to replace the replica's damaged tables"
                     );

@@ -56,7 +56,7 @@ pub(in crate::server) async fn reset_with_new_id(
         .await
         .map_err(io::Error::other)??;
     tracing::warn!(
-        was = config.id,
+        old_id = config.id,
         id = new_id,
         "this metadata replica's store was lost; rejoining the cluster under a new replica id"
     );
@@ -252,7 +252,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
             if matches!(error, MetadataError::Rejected(_)) && reason != last_logged_reason {
                 tracing::warn!(
                     %group,
-                    why = reason,
+                    reason,
                     "this replica has not been readmitted to the metadata group yet; will retry"
                 );
                 last_logged_reason = reason;

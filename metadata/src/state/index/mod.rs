@@ -427,7 +427,9 @@ fn apply_client_command(
         | IndexCommand::CountLeavingUsage { .. }
         | IndexCommand::Trim { .. }
         | IndexCommand::RecordLifecycle(_)
-        | IndexCommand::RemoveEvents { .. } => Ok(Err(malformed("not a client command"))),
+        | IndexCommand::RemoveEvents { .. } => Ok(Err(malformed(
+            "a client sent a command that only the metadata service may issue",
+        ))),
     }
 }
 

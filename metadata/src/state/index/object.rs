@@ -154,7 +154,9 @@ impl CurrentObject {
         txn: &IndexTxn<'_>,
     ) -> Result<Result<(), IndexRejection>, TableError> {
         if !self.attributes.id.is_null() {
-            return Ok(Err(malformed("the bucket keeps versions of this key")));
+            return Ok(Err(malformed(
+                "the command is for unversioned objects, but the bucket keeps versions of this key",
+            )));
         }
         versions::check_lock(txn, &self.attributes, false)
     }

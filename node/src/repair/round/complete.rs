@@ -188,7 +188,7 @@ impl Round<'_> {
                     slots: slots.to_vec(),
                 };
                 if let Err(error) = self.worker.metadata.cluster_command(command).await? {
-                    tracing::warn!(target = %disk, refusal = %error, "the metadata service rejected the command to mark a disk's slots as repaired");
+                    tracing::warn!(target = %disk, %error, "the metadata service rejected the command to mark a disk's slots as repaired");
                 }
             }
         }

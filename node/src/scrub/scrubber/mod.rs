@@ -121,7 +121,7 @@ impl Scrubber {
                 .state
                 .is_due(self.store.id(), latest_request_number, self.config.cycle)
             {
-                tracing::info!(target_id = %self.store.id(), wish = latest_request_number, "scrub started");
+                tracing::info!(target_id = %self.store.id(), request = latest_request_number, "scrub started");
                 self.state
                     .start_cycle(latest_request_number, self.store.next_sequence());
                 (self.table_scan, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);

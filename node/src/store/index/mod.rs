@@ -439,7 +439,7 @@ fn discard_index_dir(dir: &Path) -> io::Result<()> {
             Ok(()) => unused_path = unused_path.or(Some(discard_path)),
             Err(error) => {
                 tracing::warn!(
-                    folder = %discard_path.display(),
+                    directory = %discard_path.display(),
                     %error,
                     "failed to remove a damaged index"
                 );
@@ -454,7 +454,7 @@ fn discard_index_dir(dir: &Path) -> io::Result<()> {
     fs::rename(dir, &discard_path)?;
     if let Err(error) = remove_dir_if_exists(&discard_path) {
         tracing::info!(
-            folder = %discard_path.display(),
+            directory = %discard_path.display(),
             %error,
             "failed to remove a damaged index; will retry"
         );

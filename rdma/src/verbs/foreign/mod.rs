@@ -109,7 +109,7 @@ impl ForeignDomain {
             device = context.name(),
             ?port,
             is_software,
-            "using RDMA device for foreign queue pairs"
+            "using RDMA device for transfers to third-party clients (cuObject, hipObject)"
         );
         Ok(Self(Arc::new(Shared {
             initiators: Arc::default(),

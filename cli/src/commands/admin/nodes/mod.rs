@@ -311,7 +311,7 @@ async fn wait_for_slots(
                 return Ok(());
             }
             if remaining < last_reported_count / 10 * 9 {
-                noteln!(session, "{remaining} slots remaining");
+                noteln!(session, "{remaining} placement group slots left to move");
                 last_reported_count = remaining;
             }
             if map.slots_moving() == 0

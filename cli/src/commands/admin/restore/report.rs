@@ -81,7 +81,8 @@ pub(super) fn print_comparison(
     if *moved_shards > 0 {
         outln!(
             session,
-            "{moved_shards} shards had moved since {state_name}, and were found"
+            "{moved_shards} shards had moved to other disks since {state_name}; their new \
+             locations were found"
         );
     }
     if *newer_count > 0 {

@@ -20,7 +20,7 @@ pub enum ClusterRejection {
     NoSuchBucket,
     /// The bucket is no longer in the closing round (deletion attempt) that the command names: it
     /// was reopened, or is closing in a later round.
-    #[error("the bucket is not being closed in that round")]
+    #[error("this attempt to delete the bucket was cancelled or superseded")]
     NotClosing,
     #[error("the bucket is not empty")]
     BucketNotEmpty,
@@ -42,7 +42,10 @@ pub enum ClusterRejection {
     PlacementGroupsExist,
     #[error("no disks are registered in the cluster")]
     NoDisks,
-    #[error("the cluster is already bootstrapped, or has not been bootstrapped yet")]
+    #[error(
+        "the command is not valid in the cluster's bootstrap state: it was already bootstrapped, \
+         or has not been bootstrapped yet"
+    )]
     WrongBootstrapState,
     /// The number of placement groups or metadata groups is zero or too large.
     #[error("the requested number of placement groups or metadata groups is zero or too large")]

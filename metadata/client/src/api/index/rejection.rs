@@ -47,7 +47,8 @@ pub enum IndexRejection {
     LeaseEnded,
     /// The command is below its lease's watermark: its reply is no longer known.
     #[error(
-        "the command's outcome is no longer known: its gateway already reported it as finished"
+        "the result of the retried command is no longer stored: its gateway had already reported \
+         the command as finished"
     )]
     BelowWatermark,
     /// The key does not belong to this group, or the command contradicts itself.
