@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_erasure::bench::{Options, Row, measure};
 use tenfour_gpu::measure::Row as GpuRow;
-use tenfour_gpu::{Gpu, When};
+use tenfour_gpu::{Gpu, OffloadPolicy};
 use tenfour_report::units::ByteSize;
 
 /// Each GPU measurement runs this many times longer than a CPU measurement, because the first
@@ -59,7 +59,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
         report.machine.clone(),
         report.rows.iter().map(cpu_row_json).collect::<Vec<_>>(),
     );
-    match Gpu::open(tenfour_erasure::best(), When::Always, 1) {
+    match Gpu::open(tenfour_erasure::best(), OffloadPolicy::Always, 1) {
         Err(error) => println!("{error}"),
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TIME_FACTOR) {
             // Not fatal: the CPU results are still valid.

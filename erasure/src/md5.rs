@@ -46,7 +46,7 @@ impl Md5 {
     /// Hashes the next bytes, and also continues a CRC-64/NVME over them. `previous_crc` is the CRC
     /// of the preceding bytes, and the result is the new CRC. Costs little more than the MD5 alone.
     #[must_use]
-    pub fn update_summed(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
+    pub fn update_with_crc(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_partial_block(bytes);
         let (partial_block_fill, rest) = bytes.split_at(bytes.len() - rest.len());
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
@@ -59,6 +59,13 @@ impl Md5 {
         self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
         self.start_partial_block(rest);
         crc64_combine(crc, crc64(rest), rest.len() as u64)
+    }
+
+    /// Former name of [`Self::update_with_crc`].
+    #[deprecated(note = "renamed to `update_with_crc`")]
+    #[must_use]
+    pub fn update_summed(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
+        self.update_with_crc(bytes, previous_crc)
     }
 
     /// Returns the digest.
@@ -230,7 +237,9 @@ impl Md5Lanes {
             [] => false,
             // With too few streams for the SIMD kernel to pay off, hash the first stream on its
             // own.
-            [(md5, bytes), other_streams @ ..] if other_streams.len() + 1 < self.kernel.least() => {
+            [(md5, bytes), other_streams @ ..]
+                if other_streams.len() + 1 < self.kernel.min_streams() =>
+            {
                 let (blocks, rest) = bytes.split_at(whole_block_bytes(bytes));
                 md5.update(blocks);
                 *bytes = rest;
@@ -346,20 +355,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn combined_update_gives_correct_md5_and_crc(length in 0..2000_usize, cuts: [prop::sample::Index; 2]) {
+        fn combined_update_gives_correct_md5_and_crc(length in 0..2000_usize, split_points: [prop::sample::Index; 2]) {
             let bytes = test_bytes(length, 3);
-            let [a, b] = cuts.map(|cut| cut.index(length + 1));
+            let [a, b] = split_points.map(|split_point| split_point.index(length + 1));
             let (mut md5, mut crc) = (Md5::new(), 0);
             for chunk in [&bytes[..a.min(b)], &bytes[a.min(b)..a.max(b)], &bytes[a.max(b)..]] {
-                crc = md5.update_summed(chunk, crc);
+                crc = md5.update_with_crc(chunk, crc);
             }
             prop_assert_eq!((md5.finish(), crc), (reference(&bytes), crc64(&bytes)));
         }
 
         #[test]
-        fn digest_is_independent_of_chunk_boundaries(length in 0..2000_usize, cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6)) {
+        fn digest_is_independent_of_chunk_boundaries(length in 0..2000_usize, split_points in prop::collection::vec(any::<prop::sample::Index>(), 0..6)) {
             let bytes = test_bytes(length, 7);
-            let mut offsets: Vec<usize> = cuts.iter().map(|cut| cut.index(length + 1)).chain([0, length]).collect();
+            let mut offsets: Vec<usize> = split_points.iter().map(|split_point| split_point.index(length + 1)).chain([0, length]).collect();
             offsets.sort_unstable();
             let mut md5 = Md5::new();
             for pair in offsets.windows(2) {
@@ -376,20 +385,20 @@ mod tests {
             for lanes in Md5Lanes::all() {
                 let mut streams = vec![Md5::new(); lengths.len()];
                 let inputs: Vec<Vec<u8>> =
-                    lengths.iter().enumerate().map(|(stream, pieces)| test_bytes(pieces.iter().sum(), seed ^ stream as u64)).collect();
+                    lengths.iter().enumerate().map(|(stream, chunk_lengths)| test_bytes(chunk_lengths.iter().sum(), seed ^ stream as u64)).collect();
                 let mut offsets = vec![0; lengths.len()];
                 for round in 0..5 {
                     let mut jobs = Vec::new();
-                    for ((md5, whole), (pieces, offset)) in streams.iter_mut().zip(&inputs).zip(lengths.iter().zip(&mut offsets)) {
-                        if let Some(length) = pieces.get(round) {
-                            jobs.push((md5, &whole[*offset..*offset + length]));
+                    for ((md5, input), (chunk_lengths, offset)) in streams.iter_mut().zip(&inputs).zip(lengths.iter().zip(&mut offsets)) {
+                        if let Some(length) = chunk_lengths.get(round) {
+                            jobs.push((md5, &input[*offset..*offset + length]));
                             *offset += length;
                         }
                     }
                     lanes.update(&mut jobs);
                 }
-                for (md5, whole) in streams.into_iter().zip(&inputs) {
-                    prop_assert_eq!(md5.finish(), reference(whole), "{}", lanes.name());
+                for (md5, input) in streams.into_iter().zip(&inputs) {
+                    prop_assert_eq!(md5.finish(), reference(input), "{}", lanes.name());
                 }
             }
         }

@@ -22,7 +22,7 @@ type SquareMatrix = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 ///   parity `q` if that shard is present.
 #[derive(Debug)]
 pub struct Plan {
-    /// Coefficients of the syndrome form.
+    /// Coefficients of the syndrome form: one row per requested shard, one column per syndrome.
     pub combine: SquareMatrix,
     /// Coefficients of the plain matrix product over the ten source shards.
     pub rows: [[u8; DATA_SHARDS]; PARITY_SHARDS],
@@ -76,8 +76,8 @@ impl Plan {
     /// all other results are unaffected. Adding `f` to that one result cancels the error. The same
     /// holds for a requested parity shard, whose filler affects only its own syndrome.
     ///
-    /// The kernel computes the `n`th requested shard as `stored_parity[n]` plus the sum of
-    /// `combine[n][q] · T[q]`. That shard's filler must therefore be `stored_parity[n]`.
+    /// For output `i`, the kernel adds `stored_parity[i]` to the sum of `combine[i][q] · T[q]`, to
+    /// cancel the filler. That output's filler must therefore be `stored_parity[i]`.
     pub(crate) fn syndrome_inputs<'a>(
         &self,
         present_shards: &[Option<&'a [u8]>; TOTAL_SHARDS],
@@ -86,8 +86,8 @@ impl Plan {
         let filler = present_shards[self.sources[0]].unwrap_or_default();
         let mut stored_parity: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present_shards[DATA_SHARDS + row].unwrap_or(filler));
-        // The filler of one requested parity shard may be copied from that of another. Repeat the
-        // pass, so that such chains are resolved.
+        // `stored_parity[row]` is copied from `stored_parity[position]`, which a later iteration
+        // may replace. Repeat the pass until all such chains are resolved.
         for _ in 0..PARITY_SHARDS {
             for (position, shard_index) in requested_indices.iter().enumerate() {
                 if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
@@ -106,8 +106,8 @@ impl Plan {
     }
 }
 
-/// Number of terms in the correction that a [`Partners`] plan adds to each partner shard.
-pub(crate) const TERMS: usize = 5;
+/// Number of terms in the correction that a [`PartnerPlan`] adds to each partner shard.
+pub(crate) const CORRECTION_TERM_COUNT: usize = 5;
 
 /// A faster plan for four lost shards that belong to four different pairs. A pair is the shards
 /// `2k` and `2k + 1`, and a lost shard's *partner* is the other shard of its pair. Each lost shard
@@ -115,9 +115,10 @@ pub(crate) const TERMS: usize = 5;
 ///
 /// Number the pairs from 7 (shards 0 and 1) down to 1 (shards 12 and 13). For the pair of shards
 /// `2k` and `2k + 1`, let `a` be the sum of its two shards. Let `m` be its second shard, or its
-/// surviving shard if one is lost. Each pair has two weights, which are linear over GF(2) in the
-/// pair's number. For each of the two weights, every stripe satisfies `Σ weight · a = 0` and `Σ
-/// weight · (m + 2k · a) = 0`, summed over all pairs.
+/// surviving shard if one is lost. Each pair has two GF(256) weights, with
+/// `weights(x ^ y) = weights(x) ^ weights(y)` for pair numbers `x` and `y`. For each of the two
+/// weights, every stripe satisfies `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0`, summed
+/// over all pairs.
 ///
 /// The correction of a lost shard is its pair's `a`. Solving these equations expresses the four
 /// corrections in five known terms: the `a` of each of the three intact pairs, and the two sums of
@@ -125,11 +126,11 @@ pub(crate) const TERMS: usize = 5;
 ///
 /// Those two sums can be computed without a table of weights. Choose three pair numbers as a basis,
 /// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number.
-/// Each pair adds its `m` to the partial sums of the basis numbers that make up its own number.
+/// Write each pair number as such an XOR, and add the pair's `m` to the partial sum of each term.
 /// Finally, the third partial sum is multiplied by two constants, and the products are added to the
 /// first and the second partial sum.
 #[derive(Debug)]
-pub(crate) struct Partners {
+pub(crate) struct PartnerPlan {
     /// The second shards of the intact pairs, then their first shards, then the partners of the
     /// lost shards.
     pub sources: [usize; DATA_SHARDS],
@@ -138,18 +139,18 @@ pub(crate) struct Partners {
     /// Whether the three intact pairs are collinear, meaning that their numbers XOR to 0. If so,
     /// the basis consists of two of those numbers and the pair number of the first partner.
     /// Otherwise, the basis consists of the three intact pairs' numbers.
-    pub on_a_line: bool,
+    pub is_collinear: bool,
     /// The weights of the third basis number, expressed as a combination of the weights of the
     /// first two.
-    pub third: [u8; 2],
+    pub third_basis_coefficients: [u8; 2],
     /// Coefficients of the terms, one row per partner.
-    pub rows: [[u8; TERMS]; PARITY_SHARDS],
+    pub rows: [[u8; CORRECTION_TERM_COUNT]; PARITY_SHARDS],
 }
 
 impl Plan {
-    /// Returns a [`Partners`] plan if four shards are requested and they belong to four different
+    /// Returns a [`PartnerPlan`] if four shards are requested and they belong to four different
     /// pairs.
-    pub(crate) fn partner_plan(&self, requested_indices: &[usize]) -> Option<Partners> {
+    pub(crate) fn partner_plan(&self, requested_indices: &[usize]) -> Option<PartnerPlan> {
         let is_intact = |pair_number: &usize| {
             !requested_indices
                 .iter()
@@ -174,7 +175,7 @@ impl Plan {
         }
         let [first_a, first_b, first_c] =
             [a, b, c].map(|pair_number| 2 * (PAIR_COUNT - pair_number));
-        let [w, x, y, z] = output_indexes.map(|output_index| requested_indices[output_index] ^ 1);
+        let partner_shards = output_indexes.map(|output_index| requested_indices[output_index] ^ 1);
         let sources = [
             first_a + 1,
             first_b + 1,
@@ -182,10 +183,10 @@ impl Plan {
             first_a,
             first_b,
             first_c,
-            w,
-            x,
-            y,
-            z,
+            partner_shards[0],
+            partner_shards[1],
+            partner_shards[2],
+            partner_shards[3],
         ];
         let rows = output_indexes.map(|output_index| {
             let coefficient_of = |shard: usize| {
@@ -208,11 +209,11 @@ impl Plan {
             weights(b),
             weights(if is_collinear { lost_pairs[0] } else { c }),
         );
-        Some(Partners {
+        Some(PartnerPlan {
             sources,
             output_indexes,
-            on_a_line: is_collinear,
-            third: third_basis_coefficients,
+            is_collinear,
+            third_basis_coefficients,
             rows,
         })
     }

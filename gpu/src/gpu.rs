@@ -16,8 +16,8 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::engine::{BATCH_TIMEOUT, Engine, SLOT_COUNT};
 use crate::ffi::{self, CudaDevice, DeviceMemory, Module, PinnedMemory};
 use crate::measure::{self, MEASURED_STRIPE_BYTES_MAX, Row};
-use crate::probe::{LOOKED_FOR, Probe, probe, probe_with_timeout};
-use crate::selector::{CodecSelector, Costs, STARTUP_TIMEOUT, When};
+use crate::probe::{CUDA_LIBRARIES, Probe, probe, probe_with_timeout};
+use crate::selector::{CodecSelector, Costs, OffloadPolicy, STARTUP_TIMEOUT};
 use crate::work::Work;
 
 /// Size of the buffer for kernel-only benchmarks. It is larger than any device cache.
@@ -28,7 +28,7 @@ const REGISTER_TIMEOUT_PER_GIB: Duration = Duration::from_secs(1);
 
 /// No usable GPU was found.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no usable GPU: {reason}. Searched for {} and {}, and found:\n{found}", LOOKED_FOR[0], LOOKED_FOR[1])]
+#[error("no usable GPU: {reason}. Searched for {} and {}, and found:\n{found}", CUDA_LIBRARIES[0], CUDA_LIBRARIES[1])]
 pub struct OpenError {
     /// The missing component, or the failure.
     pub reason: String,
@@ -46,8 +46,14 @@ pub struct Gpu {
 
 impl Gpu {
     /// Probes this machine for a CUDA device without opening it. Fails if there is no device.
-    pub fn look() -> Result<Probe, OpenError> {
+    pub fn detect() -> Result<Probe, OpenError> {
         Self::require_device(probe())
+    }
+
+    /// Former name of [`Self::detect`].
+    #[deprecated(note = "renamed to `detect`")]
+    pub fn look() -> Result<Probe, OpenError> {
+        Self::detect()
     }
 
     fn require_device(probe: Probe) -> Result<Probe, OpenError> {
@@ -69,8 +75,12 @@ impl Gpu {
 
     /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec.
     /// `processors` is the number of calls that the CPU can run concurrently at full speed. Unless
-    /// `when` is `Always`, nothing is offloaded to the device until [`Gpu::measure`] has run.
-    pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
+    /// `policy` is `Always`, nothing is offloaded to the device until [`Gpu::measure`] has run.
+    pub fn open(
+        cpu: Arc<dyn Codec>,
+        policy: OffloadPolicy,
+        processors: usize,
+    ) -> Result<Self, OpenError> {
         let probe_result = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (module_tx, module_rx) = sync_channel(1);
         let open_device = move || {
@@ -94,7 +104,7 @@ impl Gpu {
         let codec = DeviceCodec::new(engine, cpu, counters.clone());
         let selector = Arc::new(CodecSelector::new(
             codec,
-            when,
+            policy,
             processors,
             counters.clone(),
         ));
@@ -120,8 +130,15 @@ impl Gpu {
 
     /// Returns the error that disabled the device, if any.
     #[must_use]
-    pub fn lost(&self) -> Option<DeviceError> {
+    pub fn failure(&self) -> Option<DeviceError> {
         self.selector.codec().engine().failure()
+    }
+
+    /// Former name of [`Self::failure`].
+    #[deprecated(note = "renamed to `failure`")]
+    #[must_use]
+    pub fn lost(&self) -> Option<DeviceError> {
+        self.failure()
     }
 
     /// Registers host memory, so that the device reads it without a staging copy. The range must be
@@ -159,14 +176,21 @@ impl Gpu {
     }
 
     fn check_enabled(&self) -> Result<(), DeviceError> {
-        self.lost().map_or(Ok(()), Err)
+        self.failure().map_or(Ok(()), Err)
     }
 
     /// Whether any stripes are offloaded to the device, because of measured costs or
-    /// `When::Always`.
+    /// `OffloadPolicy::Always`.
+    #[must_use]
+    pub fn is_useful(&self) -> bool {
+        self.selector.is_device_useful()
+    }
+
+    /// Former name of [`Self::is_useful`].
+    #[deprecated(note = "renamed to `is_useful`")]
     #[must_use]
     pub fn is_of_use(&self) -> bool {
-        self.selector.is_device_useful()
+        self.is_useful()
     }
 
     /// Releases the device's memory, registrations and context on a background thread. The codec
@@ -201,12 +225,19 @@ impl Gpu {
 
     /// Returns each counter's name and value.
     #[must_use]
-    pub fn counted(&self) -> Vec<(&'static str, u64)> {
+    pub fn counters(&self) -> Vec<(&'static str, u64)> {
         let engine = self.selector.codec().engine();
         let mut metrics = self.counters.snapshot().to_vec();
         metrics.push(("gpu_batches", engine.batch_count()));
         metrics.push(("gpu_lost", u64::from(engine.failure().is_some())));
         metrics
+    }
+
+    /// Former name of [`Self::counters`].
+    #[deprecated(note = "renamed to `counters`")]
+    #[must_use]
+    pub fn counted(&self) -> Vec<(&'static str, u64)> {
+        self.counters()
     }
 
     /// Allocates device memory, for encoding data that is already on the device.

@@ -25,12 +25,12 @@
 //! Encode on the GPU if there is one, and on the CPU otherwise:
 //!
 //! ```
-//! use tenfour_gpu::{Gpu, When};
+//! use tenfour_gpu::{Gpu, OffloadPolicy};
 //!
 //! println!("{}", tenfour_gpu::probe());
 //!
 //! let cpu = tenfour_erasure::best();
-//! let gpu = Gpu::open(cpu.clone(), When::Always, 1).ok();
+//! let gpu = Gpu::open(cpu.clone(), OffloadPolicy::Always, 1).ok();
 //! let codec = gpu.as_ref().map_or(cpu, Gpu::codec);
 //!
 //! let shard = [7u8; 4096];
@@ -66,5 +66,13 @@ pub use ffi::{
     PointerError,
 };
 pub use gpu::{Gpu, OpenError};
-pub use probe::{LOOKED_FOR, Probe, probe};
-pub use selector::{Cost, Costs, Operation, When};
+pub use probe::{CUDA_LIBRARIES, Probe, probe};
+pub use selector::{Cost, Costs, OffloadPolicy, Operation};
+
+/// Former name of [`CUDA_LIBRARIES`].
+#[deprecated(note = "renamed to `CUDA_LIBRARIES`")]
+pub const LOOKED_FOR: [&str; 2] = CUDA_LIBRARIES;
+
+// A re-export rather than a deprecated type alias, which would break `use When::*`.
+#[doc(hidden)]
+pub use selector::OffloadPolicy as When;

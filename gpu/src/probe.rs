@@ -13,7 +13,7 @@ use crate::ffi::{self, FoundDevice};
 use crate::selector::STARTUP_TIMEOUT;
 
 /// The libraries that [`probe`] tries to load, by their Linux names.
-pub const LOOKED_FOR: [&str; 2] = [
+pub const CUDA_LIBRARIES: [&str; 2] = [
     "libcuda.so (the NVIDIA driver)",
     "libnvrtc.so (the run-time compiler)",
 ];
@@ -49,7 +49,7 @@ fn detect() -> Probe {
     let has_compiler =
         catch_driver_panic(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
     if !catch_driver_panic(|| Ok(ffi::probe::driver_is_present())).unwrap_or(false) {
-        let reason = format!("the dynamic loader could not find {}", LOOKED_FOR[0]);
+        let reason = format!("the dynamic loader could not find {}", CUDA_LIBRARIES[0]);
         return Probe {
             driver: Err(reason),
             compiler: has_compiler,
@@ -79,7 +79,7 @@ impl fmt::Display for Probe {
         writeln!(
             formatter,
             "{}: {}",
-            LOOKED_FOR[1],
+            CUDA_LIBRARIES[1],
             if self.compiler { "found" } else { "not found" }
         )?;
         for FoundDevice {

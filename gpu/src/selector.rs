@@ -23,7 +23,7 @@ use crate::device::Device;
 
 /// Policy for offloading stripes to the GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum When {
+pub enum OffloadPolicy {
     /// Offload only stripes for which the GPU was measured to be cheaper.
     Measured,
     /// Offload every stripe for which the GPU has capacity.
@@ -104,12 +104,19 @@ impl Costs {
     /// Returns the smallest shard size at which the device is chosen for encoding. `is_loaded`
     /// means that all cores are already encoding.
     #[must_use]
-    pub fn encodes_from(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
+    pub fn min_offloaded_shard_bytes(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
         let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
         sizes.sort_unstable();
         sizes
             .into_iter()
             .find(|bytes| self.prefers_device(Operation::Encode, *bytes, is_registered, is_loaded))
+    }
+
+    /// Former name of [`Self::min_offloaded_shard_bytes`].
+    #[deprecated(note = "renamed to `min_offloaded_shard_bytes`")]
+    #[must_use]
+    pub fn encodes_from(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
+        self.min_offloaded_shard_bytes(is_registered, is_loaded)
     }
 }
 
@@ -123,7 +130,7 @@ impl fmt::Display for Costs {
             .enumerate()
         {
             let separator = if index == 0 { "" } else { ", " };
-            match self.encodes_from(is_registered, is_loaded) {
+            match self.min_offloaded_shard_bytes(is_registered, is_loaded) {
                 Some(bytes) => write!(
                     formatter,
                     "{separator}{memory_kind} memory on {load_description} machine: GPU for shards of at least \
@@ -142,7 +149,7 @@ impl fmt::Display for Costs {
 #[derive(Debug)]
 pub(crate) struct CodecSelector<D: Device> {
     codec: DeviceCodec<D>,
-    mode: When,
+    mode: OffloadPolicy,
     costs: RwLock<Costs>,
     /// Number of calls currently running on the CPU.
     active_cpu_calls: AtomicUsize,
@@ -153,7 +160,7 @@ pub(crate) struct CodecSelector<D: Device> {
 impl<D: Device> CodecSelector<D> {
     pub(crate) fn new(
         device_codec: DeviceCodec<D>,
-        mode: When,
+        mode: OffloadPolicy,
         processor_count: usize,
         counters: Arc<Counters>,
     ) -> Self {
@@ -178,13 +185,13 @@ impl<D: Device> CodecSelector<D> {
 
     /// Whether any stripes are offloaded to the device.
     pub(crate) fn is_device_useful(&self) -> bool {
-        self.mode == When::Always || self.costs.read().ever_prefers_device()
+        self.mode == OffloadPolicy::Always || self.costs.read().ever_prefers_device()
     }
 
     fn should_offload(&self, operation: Operation, sample_shard: &[u8]) -> bool {
         match self.mode {
-            When::Always => true,
-            When::Measured => {
+            OffloadPolicy::Always => true,
+            OffloadPolicy::Measured => {
                 // Add 1 for the current call.
                 let is_cpu_saturated =
                     self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processor_count;
@@ -212,8 +219,8 @@ impl<D: Device> CodecSelector<D> {
 impl<D: Device> Codec for CodecSelector<D> {
     fn name(&self) -> &'static str {
         match self.mode {
-            When::Measured => "auto",
-            When::Always => "gpu",
+            OffloadPolicy::Measured => "auto",
+            OffloadPolicy::Always => "gpu",
         }
     }
 
@@ -333,8 +340,8 @@ mod tests {
         );
         assert_eq!(
             (
-                costs.encodes_from(true, true),
-                costs.encodes_from(true, false)
+                costs.min_offloaded_shard_bytes(true, true),
+                costs.min_offloaded_shard_bytes(true, false)
             ),
             (Some(65536), Some(1 << 20))
         );

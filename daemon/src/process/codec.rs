@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use std::sync::Arc;
 use tenfour_erasure::Codec;
 use tenfour_gateway::Gateway;
-use tenfour_gpu::{Gpu, When};
+use tenfour_gpu::{Gpu, OffloadPolicy};
 
 /// A gateway's erasure codec, and the GPU that it uses, if any.
 pub struct Encoder {
@@ -16,7 +16,7 @@ pub struct Encoder {
 pub fn check_available(name: &str) -> Result<()> {
     match name {
         "auto" | "cpu" => Ok(()),
-        "gpu" => Gpu::look().map(drop).context("cannot use codec = gpu"),
+        "gpu" => Gpu::detect().map(drop).context("cannot use codec = gpu"),
         name => cpu_codec_by_name(name).map(drop),
     }
 }
@@ -31,11 +31,11 @@ pub fn open(name: &str) -> Result<Encoder> {
     };
     match name {
         "cpu" => Ok(cpu_encoder(best_cpu_codec(), "codec = cpu")),
-        "gpu" => Gpu::open(best_cpu_codec(), When::Always, cpu_count)
+        "gpu" => Gpu::open(best_cpu_codec(), OffloadPolicy::Always, cpu_count)
             .map(make_gpu_encoder)
             .context("cannot use codec = gpu"),
         "auto" => Ok(
-            match Gpu::open(best_cpu_codec(), When::Measured, cpu_count) {
+            match Gpu::open(best_cpu_codec(), OffloadPolicy::Measured, cpu_count) {
                 Ok(gpu) => make_gpu_encoder(gpu),
                 Err(error) => cpu_encoder(best_cpu_codec(), &format!("no GPU: {}", error.reason)),
             },
@@ -82,7 +82,7 @@ impl Encoder {
             );
         }
         match gpu.measure() {
-            Ok(costs) if !gpu.is_of_use() => {
+            Ok(costs) if !gpu.is_useful() => {
                 tracing::info!(
                     %gpu,
                     %costs,
@@ -101,7 +101,7 @@ impl Encoder {
             Err(error) => tracing::warn!(%error, %gpu, "failed to benchmark the GPU"),
         }
         // Keep a GPU that has failed, so that its counters are still reported.
-        let should_release = !gpu.is_of_use() && gpu.lost().is_none();
+        let should_release = !gpu.is_useful() && gpu.failure().is_none();
         if let Some(gpu) = self.gpu.take_if(|_| should_release) {
             gpu.release();
         }
@@ -109,7 +109,7 @@ impl Encoder {
 
     /// Returns the GPU's counters, if there is a GPU.
     pub fn counters(&self) -> impl Iterator<Item = (String, u64)> {
-        let counters = self.gpu.iter().flat_map(Gpu::counted);
+        let counters = self.gpu.iter().flat_map(Gpu::counters);
         counters.map(|(name, value)| (name.to_owned(), value))
     }
 }
@@ -138,12 +138,12 @@ mod tests {
     /// Without a GPU, the error must name the libraries that were searched for.
     #[test]
     fn gpu_codec_opens_or_reports_missing_libraries() {
-        let has_gpu = Gpu::look().is_ok();
+        let has_gpu = Gpu::detect().is_ok();
         assert_eq!(check_available("gpu").is_ok(), has_gpu);
         if let Err(error) = check_available("gpu") {
             let message = format!("{error:#}");
             assert!(
-                tenfour_gpu::LOOKED_FOR
+                tenfour_gpu::CUDA_LIBRARIES
                     .iter()
                     .all(|library| message.contains(library)),
                 "{message}"

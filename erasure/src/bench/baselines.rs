@@ -15,7 +15,7 @@ use crate::plan::Plan;
 pub(super) const REFERENCE_NAME: &str = "reed-solomon-erasure";
 pub(super) const ISA_L_NAME: &str = "isa-l";
 pub(super) const ISA_L_AVX2_NAME: &str = "isa-l-avx2";
-pub(super) const MEMORY_BOUND: &str = "bound";
+pub(super) const MEMORY_BANDWIDTH_NAME: &str = "bound";
 
 /// Returns all baselines, starting with the reference. The memory bandwidth baselines all share one
 /// name, and only the fastest of them is reported.
@@ -166,7 +166,7 @@ struct MemoryBandwidthBaseline {
 #[cfg(target_arch = "x86_64")]
 impl Candidate for MemoryBandwidthBaseline {
     fn name(&self) -> &str {
-        MEMORY_BOUND
+        MEMORY_BANDWIDTH_NAME
     }
 
     fn supports(&self, _operation: Operation) -> bool {

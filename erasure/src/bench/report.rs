@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::bench::baselines::{ISA_L_AVX2_NAME, ISA_L_NAME, MEMORY_BOUND, REFERENCE_NAME};
+use crate::bench::baselines::{ISA_L_AVX2_NAME, ISA_L_NAME, MEMORY_BANDWIDTH_NAME, REFERENCE_NAME};
 use crate::bench::samples::{Entry, Samples, median};
 use crate::bench::{Operation, Residency};
 
@@ -55,7 +55,7 @@ impl Row {
             shard_bytes,
             residency,
             gb_per_s: median(entry.rates.clone()),
-            to_bound: ratio_to(MEMORY_BOUND),
+            to_bound: ratio_to(MEMORY_BANDWIDTH_NAME),
             to_reference: ratio_to(REFERENCE_NAME),
             to_isa_l: ratio_to(ISA_L_NAME),
         }
@@ -88,8 +88,8 @@ static GOALS: [Goal; 7] = {
     use Residency::{Cold, Warm};
     const BEST_KERNEL: &str = "tenfour-gfni512";
     [
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 0.90 },
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 0.90 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
         Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 5.0 },
         Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 2.8 },
         Goal { subject: (BEST_KERNEL, EncodeAndSum), baseline: (BEST_KERNEL, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.95 },
@@ -215,7 +215,7 @@ fn write_table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]
         return Ok(());
     };
     write_line(
-        &format!("{first_kernel} / {MEMORY_BOUND}"),
+        &format!("{first_kernel} / {MEMORY_BANDWIDTH_NAME}"),
         first_kernel,
         &|row| row.to_bound,
         2,

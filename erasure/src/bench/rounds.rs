@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tenfour_types::limits::DATA_SHARDS;
 
-use crate::bench::baselines::{MEMORY_BOUND, REFERENCE_NAME, baselines};
+use crate::bench::baselines::{MEMORY_BANDWIDTH_NAME, REFERENCE_NAME, baselines};
 use crate::bench::candidate::{Candidate, builtin_candidates};
 use crate::bench::machine::machine;
 use crate::bench::report::{Report, Row, evaluate_goals};
@@ -160,12 +160,13 @@ fn run_rounds(
 fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
     let mut merged_entries: Vec<Entry> = Vec::new();
     for entry in entries {
-        let is_matching_baseline =
-            |other: &&mut Entry| other.kernel == MEMORY_BOUND && other.operation == entry.operation;
+        let is_matching_baseline = |other: &&mut Entry| {
+            other.kernel == MEMORY_BANDWIDTH_NAME && other.operation == entry.operation
+        };
         match merged_entries
             .iter_mut()
             .find(is_matching_baseline)
-            .filter(|_| entry.kernel == MEMORY_BOUND)
+            .filter(|_| entry.kernel == MEMORY_BANDWIDTH_NAME)
         {
             Some(merged_entry) => {
                 merged_entry

@@ -58,21 +58,21 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn load(from: *const u8) -> Self {
+    unsafe fn load(source: *const u8) -> Self {
         // SAFETY: the CPU supports the instruction set and 16 bytes are readable.
-        Self(unsafe { vld1q_u8(from) })
+        Self(unsafe { vld1q_u8(source) })
     }
 
     #[inline(always)]
-    unsafe fn store(self, to: *mut u8) {
+    unsafe fn store(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set and 16 bytes are writable.
-        unsafe { vst1q_u8(to, self.0) };
+        unsafe { vst1q_u8(destination, self.0) };
     }
 
     #[inline(always)]
-    unsafe fn stream(self, to: *mut u8) {
+    unsafe fn stream(self, destination: *mut u8) {
         // SAFETY: the contract of `stream` includes that of `store`.
-        unsafe { self.store(to) };
+        unsafe { self.store(destination) };
     }
 
     #[inline(always)]

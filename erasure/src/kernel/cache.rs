@@ -30,7 +30,7 @@ pub(super) fn benefits_from_far_prefetch() -> bool {
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 use super::cpuid::prefetch;
 #[cfg(all(target_arch = "x86_64", not(miri)))]
-use super::cpuid::{is_intel, second_level_cache_bytes as detect_l2_bytes};
+use super::cpuid::{detect_l2_bytes, is_intel};
 
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
 fn detect_l2_bytes() -> Option<usize> {
@@ -43,7 +43,7 @@ fn is_intel() -> bool {
 }
 
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-fn prefetch(_from: *const u8) {}
+fn prefetch(_address: *const u8) {}
 
 /// Prefetch distance when cache lines are prefetched in pairs.
 const PREFETCH_DISTANCE_BYTES: usize = 256;

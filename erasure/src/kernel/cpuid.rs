@@ -3,21 +3,21 @@
 use std::arch::x86_64::{__cpuid, __cpuid_count, _MM_HINT_T0, _mm_prefetch};
 
 /// Intel's cache parameters leaf, and AMD's equivalent with the same format.
-const LEAVES: [u32; 2] = [4, 0x8000_001d];
+const CACHE_PARAMETER_LEAVES: [u32; 2] = [4, 0x8000_001d];
 /// Upper bound on the number of cache descriptors of any processor.
 const CACHES_MAX: u32 = 8;
 
 /// Returns the size of the unified L2 cache, or `None` if no leaf reports it.
-pub(super) fn second_level_cache_bytes() -> Option<usize> {
-    LEAVES
+pub(super) fn detect_l2_bytes() -> Option<usize> {
+    CACHE_PARAMETER_LEAVES
         .iter()
-        .find_map(|leaf| (0..CACHES_MAX).find_map(|index| unified_second_level(*leaf, index)))
+        .find_map(|leaf| (0..CACHES_MAX).find_map(|index| unified_l2_bytes(*leaf, index)))
 }
 
 /// Whether the CPU vendor is Intel.
 pub(super) fn is_intel() -> bool {
-    let maker = __cpuid(0);
-    [maker.ebx, maker.edx, maker.ecx]
+    let vendor = __cpuid(0);
+    [vendor.ebx, vendor.edx, vendor.ecx]
         .map(u32::to_le_bytes)
         .as_flattened()
         == b"GenuineIntel"
@@ -25,25 +25,25 @@ pub(super) fn is_intel() -> bool {
 
 /// Prefetches a line. The address need not be valid.
 #[inline(always)]
-pub(super) fn prefetch(from: *const u8) {
+pub(super) fn prefetch(address: *const u8) {
     // SAFETY: every x86-64 processor has SSE, and a prefetch never faults.
-    unsafe { _mm_prefetch::<_MM_HINT_T0>(from.cast()) };
+    unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
 }
 
-fn unified_second_level(leaf: u32, index: u32) -> Option<usize> {
-    let highest = __cpuid(leaf & 0x8000_0000).eax;
-    if leaf > highest {
+fn unified_l2_bytes(leaf: u32, index: u32) -> Option<usize> {
+    let max_leaf = __cpuid(leaf & 0x8000_0000).eax;
+    if leaf > max_leaf {
         return None;
     }
-    let answer = __cpuid_count(leaf, index);
-    let (kind, level) = (answer.eax & 31, answer.eax >> 5 & 7);
-    if (kind, level) != (3, 2) {
+    let registers = __cpuid_count(leaf, index);
+    let (cache_type, level) = (registers.eax & 31, registers.eax >> 5 & 7);
+    if (cache_type, level) != (3, 2) {
         return None;
     }
-    let ways = (answer.ebx >> 22) + 1;
-    let partitions = (answer.ebx >> 12 & 0x3ff) + 1;
-    let line_bytes = (answer.ebx & 0xfff) + 1;
-    let sets = answer.ecx.checked_add(1)?;
+    let ways = (registers.ebx >> 22) + 1;
+    let partitions = (registers.ebx >> 12 & 0x3ff) + 1;
+    let line_bytes = (registers.ebx & 0xfff) + 1;
+    let sets = registers.ecx.checked_add(1)?;
     let bytes = [ways, partitions, line_bytes, sets]
         .iter()
         .try_fold(1_u64, |product, factor| {
@@ -57,8 +57,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cache_that_is_told_of_is_plausible() {
-        if let Some(bytes) = second_level_cache_bytes() {
+    fn detected_l2_size_is_plausible() {
+        if let Some(bytes) = detect_l2_bytes() {
             assert!((64 << 10..=64 << 20).contains(&bytes), "{bytes}");
         }
     }

@@ -15,60 +15,60 @@ use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 /// `Folded`. The kernel's field `$carryless` must be true only if the CPU has the second feature
 /// set.
 macro_rules! kernel {
-    ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $carryless:ident, #[$enable_sums:meta])?) => {
-        mod plain {
+    ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $carryless:ident, #[$enable_checksums:meta])?) => {
+        mod without_checksums {
             use super::V;
-            use crate::kernel::{dispatch::loops, generic, vector::Unsummed};
+            use crate::kernel::{dispatch::loops, generic, vector::NoChecksum};
 
-            loops!(V, Unsummed $(, #[$enable])?);
+            loops!(V, NoChecksum $(, #[$enable])?);
 
             $(#[$enable])?
             pub(super) unsafe fn syndrome<const ROWS: usize, const COLUMNS: usize, const STREAM: bool>(
                 data: &[*const u8; 10],
-                stored: &[*const u8; 4],
-                combine: &[[u8; 4]; 4],
+                stored_parity: &[*const u8; 4],
+                syndrome_matrix: &[[u8; 4]; 4],
                 outputs: &[*mut u8; 4],
                 bytes: usize,
             ) {
                 // SAFETY: the caller upholds the loop's contract, and the target features are
                 // enabled.
                 unsafe {
-                    generic::syndrome::<V, ROWS, COLUMNS, STREAM>(data, stored, combine, outputs, bytes);
+                    generic::syndrome::<V, ROWS, COLUMNS, STREAM>(data, stored_parity, syndrome_matrix, outputs, bytes);
                 }
             }
 
             $(#[$enable])?
-            pub(super) unsafe fn correct<const ON_A_LINE: bool, const STREAM: bool>(
+            pub(super) unsafe fn correct<const COLLINEAR: bool, const STREAM: bool>(
                 sources: &[*const u8; 10],
-                partners: &crate::plan::Partners,
+                plan: &crate::plan::PartnerPlan,
                 outputs: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                let (third, rows) = (partners.third, &partners.rows);
+                let (third_basis_coefficients, rows) = (plan.third_basis_coefficients, &plan.rows);
                 // SAFETY: the caller upholds the loop's contract, and the target features are
                 // enabled.
-                unsafe { generic::correct::<V, ON_A_LINE, STREAM>(sources, third, rows, outputs, bytes) };
+                unsafe { generic::correct::<V, COLLINEAR, STREAM>(sources, third_basis_coefficients, rows, outputs, bytes) };
             }
 
             $(#[$enable])?
             pub(super) unsafe fn update(
-                old: *const u8,
-                new: *const u8,
+                old_data: *const u8,
+                new_data: *const u8,
                 column: [u8; 4],
                 parity: &[*mut u8; 4],
                 bytes: usize,
             ) {
                 // SAFETY: the caller upholds the loop's contract, and the target features are
                 // enabled.
-                unsafe { generic::update::<V>(old, new, column, parity, bytes) }
+                unsafe { generic::update::<V>(old_data, new_data, column, parity, bytes) }
             }
         }
 
-        $(mod summed {
+        $(mod with_checksums {
             use super::{Folded, V};
             use crate::kernel::{dispatch::loops, generic};
 
-            loops!(V, Folded, #[$enable_sums]);
+            loops!(V, Folded, #[$enable_checksums]);
         })?
 
         impl $crate::kernel::Kernel for $kernel {
@@ -79,14 +79,14 @@ macro_rules! kernel {
             fn encode(&self, data: &[&[u8]; 10], parity: &mut [&mut [u8]; 4], non_temporal: bool) {
                 let bytes = $crate::kernel::dispatch::common_length(data, parity);
                 let inputs = data.map(<[u8]>::as_ptr);
-                let (outputs, aligned) = $crate::kernel::dispatch::places::<V>(parity);
+                let (outputs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(parity);
                 // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
                 // overlap.
                 unsafe {
-                    if non_temporal && aligned {
-                        plain::encode::<true>(&inputs, &outputs, 0..bytes);
+                    if non_temporal && is_aligned {
+                        without_checksums::encode::<true>(&inputs, &outputs, 0..bytes);
                     } else {
-                        plain::encode::<false>(&inputs, &outputs, 0..bytes);
+                        without_checksums::encode::<false>(&inputs, &outputs, 0..bytes);
                     }
                 }
             }
@@ -103,14 +103,14 @@ macro_rules! kernel {
                 }
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(data, parity));
                 let inputs = data.map(<[u8]>::as_ptr);
-                let (outputs, aligned) = $crate::kernel::dispatch::places::<V>(parity);
+                let (outputs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(parity);
                 // SAFETY: `self` and its `$carryless` field prove CPU support; the block is within
                 // all slices; `&mut` rules out overlap.
                 unsafe {
-                    if non_temporal && aligned {
-                        summed::encode::<true>(&inputs, &outputs, block)
+                    if non_temporal && is_aligned {
+                        with_checksums::encode::<true>(&inputs, &outputs, block)
                     } else {
-                        summed::encode::<false>(&inputs, &outputs, block)
+                        with_checksums::encode::<false>(&inputs, &outputs, block)
                     }
                 }
             })?
@@ -124,12 +124,12 @@ macro_rules! kernel {
             ) {
                 let bytes = $crate::kernel::dispatch::common_length(sources, outputs);
                 let inputs = sources.map(<[u8]>::as_ptr);
-                let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
+                let (output_ptrs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(outputs);
                 // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
                 // overlap.
                 unsafe {
-                    $crate::kernel::dispatch::by_rows!(outputs.len(), non_temporal && aligned,
-                        plain::product(&inputs, rows, &places, 0..bytes));
+                    $crate::kernel::dispatch::dispatch_by_row_count!(outputs.len(), non_temporal && is_aligned,
+                        without_checksums::product(&inputs, rows, &output_ptrs, 0..bytes));
                 }
             }
 
@@ -146,65 +146,65 @@ macro_rules! kernel {
                 }
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(sources, outputs));
                 let inputs = sources.map(<[u8]>::as_ptr);
-                let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
+                let (output_ptrs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(outputs);
                 // SAFETY: `self` and its `$carryless` field prove CPU support; the block is within
                 // all slices; `&mut` rules out overlap.
                 unsafe {
-                    $crate::kernel::dispatch::by_rows!(outputs.len(), non_temporal && aligned,
-                        summed::product(&inputs, rows, &places, block))
+                    $crate::kernel::dispatch::dispatch_by_row_count!(outputs.len(), non_temporal && is_aligned,
+                        with_checksums::product(&inputs, rows, &output_ptrs, block))
                 }
             })?
 
             fn syndrome(
                 &self,
                 data: &[&[u8]; 10],
-                stored: &[&[u8]; 4],
-                combine: &[[u8; 4]; 4],
+                stored_parity: &[&[u8]; 4],
+                syndrome_matrix: &[[u8; 4]; 4],
                 outputs: &mut [&mut [u8]],
                 non_temporal: bool,
             ) {
                 let bytes = $crate::kernel::dispatch::common_length(data, outputs);
-                assert_eq!($crate::kernel::dispatch::common_length(stored, outputs), bytes);
-                let columns = $crate::kernel::dispatch::columns(&combine[..outputs.len()]);
+                assert_eq!($crate::kernel::dispatch::common_length(stored_parity, outputs), bytes);
+                let columns = $crate::kernel::dispatch::used_column_count(&syndrome_matrix[..outputs.len()]);
                 let inputs = data.map(<[u8]>::as_ptr);
-                let stored = stored.map(<[u8]>::as_ptr);
-                let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
+                let stored_parity = stored_parity.map(<[u8]>::as_ptr);
+                let (output_ptrs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(outputs);
                 // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
                 // overlap.
                 unsafe {
-                    $crate::kernel::dispatch::by_rows!(outputs.len(), columns, non_temporal && aligned,
-                        plain::syndrome(&inputs, &stored, combine, &places, bytes));
+                    $crate::kernel::dispatch::dispatch_by_row_count!(outputs.len(), columns, non_temporal && is_aligned,
+                        without_checksums::syndrome(&inputs, &stored_parity, syndrome_matrix, &output_ptrs, bytes));
                 }
             }
 
             fn correct(
                 &self,
                 sources: &[&[u8]; 10],
-                partners: &$crate::plan::Partners,
+                plan: &$crate::plan::PartnerPlan,
                 outputs: &mut [&mut [u8]; 4],
                 non_temporal: bool,
             ) {
                 let bytes = $crate::kernel::dispatch::common_length(sources, outputs);
                 let inputs = sources.map(<[u8]>::as_ptr);
-                let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
+                let (output_ptrs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(outputs);
                 // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
                 // overlap.
                 unsafe {
-                    match (partners.on_a_line, non_temporal && aligned) {
-                        (false, false) => plain::correct::<false, false>(&inputs, partners, &places, bytes),
-                        (false, true) => plain::correct::<false, true>(&inputs, partners, &places, bytes),
-                        (true, false) => plain::correct::<true, false>(&inputs, partners, &places, bytes),
-                        (true, true) => plain::correct::<true, true>(&inputs, partners, &places, bytes),
+                    match (plan.is_collinear, non_temporal && is_aligned) {
+                        (false, false) => without_checksums::correct::<false, false>(&inputs, plan, &output_ptrs, bytes),
+                        (false, true) => without_checksums::correct::<false, true>(&inputs, plan, &output_ptrs, bytes),
+                        (true, false) => without_checksums::correct::<true, false>(&inputs, plan, &output_ptrs, bytes),
+                        (true, true) => without_checksums::correct::<true, true>(&inputs, plan, &output_ptrs, bytes),
                     }
                 }
             }
 
-            fn update(&self, old: &[u8], new: &[u8], column: [u8; 4], parity: &mut [&mut [u8]; 4]) {
-                let bytes = $crate::kernel::dispatch::common_length(&[old, new], parity);
-                let (outputs, _) = $crate::kernel::dispatch::places::<V>(parity);
+            fn update(&self, old_data: &[u8], new_data: &[u8], column: [u8; 4], parity: &mut [&mut [u8]; 4]) {
+                let bytes = $crate::kernel::dispatch::common_length(&[old_data, new_data], parity);
+                let (outputs, _) = $crate::kernel::dispatch::output_pointers::<V>(parity);
                 // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
                 // overlap.
-                unsafe { plain::update(old.as_ptr(), new.as_ptr(), column, &outputs, bytes) };
+                unsafe { without_checksums::update(old_data.as_ptr(), new_data.as_ptr(), column, &outputs, bytes) };
             }
 
             fn fence(&self) {
@@ -218,8 +218,8 @@ macro_rules! kernel {
 /// Defines the `encode` and `product` loops, which can also compute checksums, for a vector type
 /// and a checksum type.
 macro_rules! loops {
-    ($vector:ty, $sum:ty $(, #[$enable:meta])?) => {
-        $crate::kernel::dispatch::encode_loop!($vector, $sum $(, #[$enable])?);
+    ($vector:ty, $checksum:ty $(, #[$enable:meta])?) => {
+        $crate::kernel::dispatch::encode_loop!($vector, $checksum $(, #[$enable])?);
 
         $(#[$enable])?
         pub(super) unsafe fn product<const ROWS: usize, const STREAM: bool>(
@@ -229,14 +229,14 @@ macro_rules! loops {
             range: std::ops::Range<usize>,
         ) -> [u64; 14] {
             // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
-            unsafe { generic::product::<$vector, $sum, ROWS, STREAM>(sources, rows, outputs, range) }
+            unsafe { generic::product::<$vector, $checksum, ROWS, STREAM>(sources, rows, outputs, range) }
         }
     };
 }
 
 /// Defines the encode loop only.
 macro_rules! encode_loop {
-    ($vector:ty, $sum:ty $(, #[$enable:meta])?) => {
+    ($vector:ty, $checksum:ty $(, #[$enable:meta])?) => {
         $(#[$enable])?
         pub(super) unsafe fn encode<const STREAM: bool>(
             data: &[*const u8; 10],
@@ -244,7 +244,7 @@ macro_rules! encode_loop {
             range: std::ops::Range<usize>,
         ) -> [u64; 14] {
             // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
-            unsafe { generic::encode::<$vector, $sum, STREAM>(data, parity, range) }
+            unsafe { generic::encode::<$vector, $checksum, STREAM>(data, parity, range) }
         }
     };
 }
@@ -252,7 +252,7 @@ macro_rules! encode_loop {
 /// Calls the const-generic instance of a function for one to four rows (outputs). The second form
 /// also selects the column count. It uses a square matrix for two or three rows if `$columns` is at
 /// most the row count, and four columns otherwise.
-macro_rules! by_rows {
+macro_rules! dispatch_by_row_count {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {
             (1, false) => $module::$function::<1, false> $arguments,
@@ -285,7 +285,7 @@ macro_rules! by_rows {
     };
 }
 
-pub(super) use {by_rows, encode_loop, kernel, loops};
+pub(super) use {dispatch_by_row_count, encode_loop, kernel, loops};
 
 /// Returns the common length of the slices. Panics if the lengths differ or are not a multiple of
 /// 64 bytes.
@@ -325,7 +325,7 @@ pub(super) fn check_block(block: &std::ops::Range<usize>, shard_bytes: usize) {
 
 /// Returns pointers to up to four outputs, and whether all are vector-aligned. Unused entries are
 /// null.
-pub(super) fn places<V: super::vector::Vector>(
+pub(super) fn output_pointers<V: super::vector::Vector>(
     outputs: &mut [&mut [u8]],
 ) -> ([*mut u8; PARITY_SHARDS], bool) {
     assert!(
@@ -343,9 +343,10 @@ pub(super) fn places<V: super::vector::Vector>(
     (output_pointers, is_aligned)
 }
 
-/// Returns the number of columns of `combine`, not counting trailing columns that are all zero.
-pub(super) fn columns(combine: &[[u8; PARITY_SHARDS]]) -> usize {
-    let is_used = |column: usize| combine.iter().any(|row| row[column] != 0);
+/// Returns the number of columns of `syndrome_matrix`, not counting trailing columns that are all
+/// zero.
+pub(super) fn used_column_count(syndrome_matrix: &[[u8; PARITY_SHARDS]]) -> usize {
+    let is_used = |column: usize| syndrome_matrix.iter().any(|row| row[column] != 0);
     (0..PARITY_SHARDS)
         .rev()
         .find(|column| is_used(*column))

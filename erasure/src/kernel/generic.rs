@@ -14,7 +14,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 use crate::kernel::cache::{benefits_from_far_prefetch, prefetch_ahead, prefetch_far_ahead};
 use crate::kernel::vector::{Checksum, Vector, load_all, store_all};
-use crate::plan::TERMS;
+use crate::plan::CORRECTION_TERM_COUNT;
 
 /// The multiplication constants of [`compute_parity`].
 #[derive(Clone, Copy)]
@@ -273,8 +273,8 @@ pub(super) unsafe fn syndrome<
 
 /// Reconstructs four lost shards that belong to four different shard pairs (0 and 1, 2 and 3, and
 /// so on). Each `outputs[n]` is computed as the surviving shard of its pair, `sources[6 + n]`, plus
-/// the correction `Σ rows[n][t] · terms[t]`. [`Partners`](crate::plan::Partners) describes the
-/// terms. The loop loads each source once, and takes 22 multiplications.
+/// the correction `Σ rows[n][t] · terms[t]`. [`PartnerPlan`](crate::plan::PartnerPlan) describes
+/// the terms. The loop loads each source once, and takes 22 multiplications.
 ///
 /// # Safety
 /// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `bytes`.
@@ -282,7 +282,7 @@ pub(super) unsafe fn syndrome<
 pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
     third_pair_coefficients: [u8; 2],
-    rows: &[[u8; TERMS]; PARITY_SHARDS],
+    rows: &[[u8; CORRECTION_TERM_COUNT]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
@@ -292,7 +292,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
             V::factor(third_pair_coefficients[0]),
             V::factor(third_pair_coefficients[1]),
         ];
-        let factors = prepare_factors::<V, TERMS, PARITY_SHARDS>(rows);
+        let factors = prepare_factors::<V, CORRECTION_TERM_COUNT, PARITY_SHARDS>(rows);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
         while offset < bytes {
@@ -321,7 +321,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
             let mut row = 0;
             while row < PARITY_SHARDS {
                 let mut term = 0;
-                while term < TERMS {
+                while term < CORRECTION_TERM_COUNT {
                     output_values[row] =
                         output_values[row].add(terms[term].multiply(factors[row][term]));
                     term += 1;

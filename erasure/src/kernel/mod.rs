@@ -29,7 +29,7 @@ use std::ops::Range;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 use crate::checksum::crc64;
-use crate::plan::Partners;
+use crate::plan::PartnerPlan;
 
 pub(crate) use cache::private_cache_bytes;
 
@@ -85,32 +85,33 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         product_then_checksum(self, sources, rows, outputs, block_range)
     }
 
-    /// Reconstructs shards by syndrome decoding: `outputs[n] = stored[n] + Σ combine[n][q] ·
-    /// (parity(data)[q] + stored[q])`, where `stored` holds the stored parity shards.
+    /// Reconstructs shards by syndrome decoding: `outputs[n] = stored_parity[n] + Σ
+    /// syndrome_matrix[n][q] · (parity(data)[q] + stored_parity[q])`.
     fn syndrome(
         &self,
         data: &[&[u8]; DATA_SHARDS],
-        stored: &[&[u8]; PARITY_SHARDS],
-        combine: &[[u8; PARITY_SHARDS]; PARITY_SHARDS],
+        stored_parity: &[&[u8]; PARITY_SHARDS],
+        syndrome_matrix: &[[u8; PARITY_SHARDS]; PARITY_SHARDS],
         outputs: &mut [&mut [u8]],
         non_temporal: bool,
     );
 
-    /// Reconstructs four lost shards, each from the surviving shard of its pair (see [`Partners`]).
-    /// Sources and outputs are in the order given by `partners`.
+    /// Reconstructs four lost shards, each from the surviving shard of its pair (see
+    /// [`PartnerPlan`]). Sources and outputs are in the order given by `plan`.
     fn correct(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
-        partners: &Partners,
+        plan: &PartnerPlan,
         outputs: &mut [&mut [u8]; PARITY_SHARDS],
         non_temporal: bool,
     );
 
-    /// Updates the parity for a changed data shard: `parity[q] += column[q] · (old + new)`.
+    /// Updates the parity for a changed data shard: `parity[q] += column[q] · (old_data +
+    /// new_data)`.
     fn update(
         &self,
-        old: &[u8],
-        new: &[u8],
+        old_data: &[u8],
+        new_data: &[u8],
         column: [u8; PARITY_SHARDS],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     );

@@ -80,21 +80,25 @@ impl Vector for Words {
     }
 
     #[inline(always)]
-    unsafe fn load(from: *const u8) -> Self {
+    unsafe fn load(source: *const u8) -> Self {
         // SAFETY: the caller promises `BYTES` readable bytes; the read needs no alignment.
-        Self(unsafe { from.cast::<[u64; WORDS_PER_VECTOR]>().read_unaligned() })
+        Self(unsafe { source.cast::<[u64; WORDS_PER_VECTOR]>().read_unaligned() })
     }
 
     #[inline(always)]
-    unsafe fn store(self, to: *mut u8) {
+    unsafe fn store(self, destination: *mut u8) {
         // SAFETY: the caller promises `BYTES` writable bytes; the write needs no alignment.
-        unsafe { to.cast::<[u64; WORDS_PER_VECTOR]>().write_unaligned(self.0) };
+        unsafe {
+            destination
+                .cast::<[u64; WORDS_PER_VECTOR]>()
+                .write_unaligned(self.0);
+        };
     }
 
     #[inline(always)]
-    unsafe fn stream(self, to: *mut u8) {
+    unsafe fn stream(self, destination: *mut u8) {
         // SAFETY: the contract of `stream` includes that of `store`.
-        unsafe { self.store(to) };
+        unsafe { self.store(destination) };
     }
 
     #[inline(always)]

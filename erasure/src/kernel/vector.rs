@@ -22,15 +22,16 @@ pub(in crate::kernel) trait Vector: Copy {
     /// The CPU must support the instruction set.
     unsafe fn add(self, other: Self) -> Self;
     /// # Safety
-    /// The CPU must support the instruction set, and `BYTES` bytes at `from` must be readable.
-    unsafe fn load(from: *const u8) -> Self;
+    /// The CPU must support the instruction set, and `BYTES` bytes at `source` must be readable.
+    unsafe fn load(source: *const u8) -> Self;
     /// # Safety
-    /// The CPU must support the instruction set, and `BYTES` bytes at `to` must be writable.
-    unsafe fn store(self, to: *mut u8);
+    /// The CPU must support the instruction set, and `BYTES` bytes at `destination` must be
+    /// writable.
+    unsafe fn store(self, destination: *mut u8);
     /// Non-temporal store.
     /// # Safety
-    /// As for [`Vector::store`], and `to` must be aligned to `BYTES`.
-    unsafe fn stream(self, to: *mut u8);
+    /// As for [`Vector::store`], and `destination` must be aligned to `BYTES`.
+    unsafe fn stream(self, destination: *mut u8);
     /// Orders earlier non-temporal stores before all later stores.
     ///
     /// # Safety
@@ -65,9 +66,9 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
 
 /// A checksum that computes nothing, for loops that need no checksums.
 #[derive(Clone, Copy)]
-pub(in crate::kernel) struct Unsummed;
+pub(in crate::kernel) struct NoChecksum;
 
-impl<V: Vector> Checksum<V> for Unsummed {
+impl<V: Vector> Checksum<V> for NoChecksum {
     type State = ();
     const NEEDS_PREFETCH: bool = false;
 

@@ -450,7 +450,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
             },
         ] = active_streams
         {
-            *crc64 = md5.update_summed(run.peek(step_bytes), *crc64);
+            *crc64 = md5.update_with_crc(run.peek(step_bytes), *crc64);
         } else {
             let mut lane_inputs: Vec<(&mut Md5, &[u8])> = active_streams
                 .iter_mut()

@@ -1,5 +1,5 @@
-// The CUDA kernels as functions of a C++ program: what code.cu needs of CUDA, and one function for each kernel that runs a grid of
-// it, thread after thread. For tests on machines without a GPU; nothing of it is part of tenfour.
+// Compiles the CUDA kernels as C++, for tests on machines without a GPU. Defines the CUDA built-ins that the kernels use, and one
+// function per kernel that runs its grid sequentially. This file is not part of the tenfour binary.
 
 #define TENFOUR_ON_HOST
 #define __global__
@@ -12,8 +12,8 @@ struct uint4 { unsigned int x, y, z, w; };
 struct Index { unsigned int x, y, z; };
 static thread_local Index blockIdx, threadIdx;
 
-static inline uint4 __ldcs(const uint4 *from) { return *from; }
-static inline void __stcs(uint4 *to, uint4 vector) { *to = vector; }
+static inline uint4 __ldcs(const uint4 *source) { return *source; }
+static inline void __stcs(uint4 *destination, uint4 vector) { *destination = vector; }
 
 #include "code.cu"
 #include "digest.cu"
@@ -29,16 +29,16 @@ template <typename Kernel> static void run_grid(unsigned int blocks, unsigned in
         run_grid(blocks, stripes, [=] { name(*batch, *plan); });                                                       \
     }
 
-struct Nothing {};
-static inline void encode(const Batch &batch, const Nothing &) { encode(batch); }
+struct NoPlan {};
+static inline void encode(const Batch &batch, const NoPlan &) { encode(batch); }
 
-ON_HOST(encode, Nothing)
+ON_HOST(encode, NoPlan)
 ON_HOST(product1, Product<1>)
 ON_HOST(product2, Product<2>)
 ON_HOST(syndrome3, Syndrome<3>)
 ON_HOST(syndrome4, Syndrome<4>)
 
-static_assert(DIGEST_THREADS == THREADS, "one grid for all");
+static_assert(DIGEST_THREADS == THREADS, "run_grid assumes one block size for all kernels");
 
 extern "C" void chunks_on_host(unsigned int blocks, const Level *level) {
     run_grid(blocks, 1, [=] { chunks(*level); });

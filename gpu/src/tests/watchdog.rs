@@ -18,7 +18,7 @@ use crate::engine::{Engine, SLOT_COUNT};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::host_memory::Registrations;
 use crate::measure;
-use crate::selector::{CodecSelector, Cost, Costs, Operation, When};
+use crate::selector::{CodecSelector, Cost, Costs, OffloadPolicy, Operation};
 
 /// Short enough for a test, but longer than scheduling delays on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -395,7 +395,7 @@ fn selection_follows_measured_costs() {
     let Some((codec, counters, switch)) = faulty_codec(Fault::None, TIMEOUT) else {
         return;
     };
-    let selector = CodecSelector::new(codec, When::Measured, 2, counters.clone());
+    let selector = CodecSelector::new(codec, OffloadPolicy::Measured, 2, counters.clone());
     let shards = random_stripe(8192, 6);
     check_encode(&selector, &shards).unwrap();
     assert_eq!(
@@ -443,7 +443,12 @@ fn selector_compares_cpu_time_when_all_cores_are_encoding() {
         let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
             return;
         };
-        let selector = CodecSelector::new(codec, When::Measured, processor_count, counters.clone());
+        let selector = CodecSelector::new(
+            codec,
+            OffloadPolicy::Measured,
+            processor_count,
+            counters.clone(),
+        );
         selector.set_costs(Costs(vec![Cost {
             operation: Operation::Encode,
             shard_bytes: 8192,

@@ -1,17 +1,17 @@
-// A libcuda without a GPU: the calls that tenfour makes, as "CUDA Driver API" describes them, over memory of the processor. Kernels are
-// those of src/kernel, compiled by the C++ compiler. It is stricter than a driver: an address that no allocation covers, a free of what is
-// not allocated, or a call without a context ends the process, so that the test fails.
+// A mock libcuda that implements the CUDA Driver API calls used by tenfour in host memory. It runs the kernels of src/kernel,
+// compiled as C++. It is stricter than a real driver: it aborts on an unallocated address, an invalid free, or called without a current context.
 //
-// Memory of the device is a memfd that is mapped twice. Programs have the address of the mapping that nobody may touch, so that a processor
-// that reads or writes such memory itself ends the process too. A handle for other drivers is another descriptor of the memfd, whose position
-// says where the range begins.
+// Device memory is a memfd that is mapped twice. The caller gets the address of a PROT_NONE mapping, so any direct CPU access crashes
+// the test. A DMA-BUF handle is another descriptor of the memfd, positioned at the start of the range.
 //
-// With TENFOUR_TEST_HANGS it stands for a device that hangs from the named call on: no event comes, and what waits for the device, as
-// taking and giving back memory does, never returns. TENFOUR_TEST_RELEASED names a file to write when the context is released.
-// With TENFOUR_TEST_NO_DMA_BUF other drivers cannot reach its memory, with TENFOUR_TEST_PIECES an allocation is told of in pieces of so many
-// bytes, as memory is that was mapped so.
+// Environment variables:
+// - TENFOUR_TEST_HANGS: the device hangs from the named call on. Events never complete, and calls that wait for the device, such as
+//   allocating and freeing memory, never return.
+// - TENFOUR_TEST_RELEASED: a file to create when the context is released.
+// - TENFOUR_TEST_NO_DMA_BUF: DMA-BUF export is not supported.
+// - TENFOUR_TEST_MAPPING_BYTES: each allocation is reported as consecutive mappings of this size.
 //
-// What it cannot show is how a real driver behaves in time: all is done when a call returns, and an event says so at the second look.
+// Timing is not modelled: all work is done when a call returns, and an event reports completion at the second poll.
 
 #include "../../src/kernel/on_host.cpp"
 
@@ -33,28 +33,28 @@ enum { PAGE = 4096 };
 
 typedef int Result;
 typedef uint64_t Address;
-// `real` and `file`: of a device's memory, where its bytes are.
-struct Range { size_t bytes; int kind; char *real; int file; };
-struct Event { int looks; };
+// For device memory, `backing` is the accessible mapping and `file` is the memfd.
+struct Range { size_t bytes; int kind; char *backing; int file; };
+struct Event { int polls; };
 
 static std::mutex lock;
-// Never destroyed: threads of the program may still call while it exits.
+// Never destroyed, because other threads may still call the driver while the process exits.
 static auto &ranges = *new std::map<Address, Range>;
 static thread_local void *current = nullptr;
-static int device_context, retained;
+static int device_context, retain_count;
 
-static void stop(const char *what) {
-    fprintf(stderr, "the driver of the test: %s\n", what);
+static void fail(const char *message) {
+    fprintf(stderr, "mock CUDA driver: %s\n", message);
     abort();
 }
 
-static void need_context() {
-    if (!current) stop("a call without a context");
+static void require_context() {
+    if (!current) fail("called without a current context");
 }
 
-// The range that an address lies in, and where in it; `bytes` is 0 when there is none.
-static Range range_of(Address address, Address &offset) {
-    std::lock_guard<std::mutex> held(lock);
+// Returns the range that contains `address`, and sets `offset` to the position in it. `bytes` is 0 if there is no such range.
+static Range find_range(Address address, Address &offset) {
+    std::lock_guard<std::mutex> guard(lock);
     auto after = ranges.upper_bound(address);
     if (after == ranges.begin()) return {};
     auto range = std::prev(after);
@@ -62,42 +62,42 @@ static Range range_of(Address address, Address &offset) {
     return offset < range->second.bytes ? range->second : Range{};
 }
 
-static Range need(Address start, size_t bytes, int kind, const char *what, Address *offset = nullptr) {
-    Address found = 0;
-    const Range range = range_of(start, found);
+static Range require_range(Address start, size_t bytes, int kind, const char *message, Address *offset = nullptr) {
+    Address range_offset = 0;
+    const Range range = find_range(start, range_offset);
     if (!bytes) return range;
-    if (!range.bytes || range.kind != kind || found + bytes > range.bytes) stop(what);
-    if (offset) *offset = found;
+    if (!range.bytes || range.kind != kind || range_offset + bytes > range.bytes) fail(message);
+    if (offset) *offset = range_offset;
     return range;
 }
 
-// Where the bytes of a device's memory really are.
-static char *device(Address start, size_t bytes, const char *what) {
+// Translates a device address to the accessible mapping.
+static char *host_address(Address start, size_t bytes, const char *message) {
     Address offset = 0;
-    const Range range = need(start, bytes, DEVICE, what, &offset);
-    return range.real + offset;
+    const Range range = require_range(start, bytes, DEVICE, message, &offset);
+    return range.backing + offset;
 }
 
-static Result add(void *start, Range range) {
-    std::lock_guard<std::mutex> held(lock);
+static Result add_range(void *start, Range range) {
+    std::lock_guard<std::mutex> guard(lock);
     ranges[(Address)start] = range;
     return SUCCESS;
 }
 
-static Range take(Address start, int kind) {
-    std::lock_guard<std::mutex> held(lock);
+static Range remove_range(Address start, int kind) {
+    std::lock_guard<std::mutex> guard(lock);
     auto range = ranges.find(start);
-    if (range == ranges.end() || range->second.kind != kind) stop("a free of what is not allocated");
-    const Range taken = range->second;
+    if (range == ranges.end() || range->second.kind != kind) fail("freed memory that is not allocated");
+    const Range removed = range->second;
     ranges.erase(range);
-    return taken;
+    return removed;
 }
 
 static std::atomic<bool> hangs;
 
 static bool hangs_at(const char *call) {
-    const char *named = getenv("TENFOUR_TEST_HANGS");
-    if (named && !strcmp(named, call)) hangs = true;
+    const char *hanging_call = getenv("TENFOUR_TEST_HANGS");
+    if (hanging_call && !strcmp(hanging_call, call)) hangs = true;
     return hangs;
 }
 
@@ -105,7 +105,7 @@ static void wait_for_device(const char *call) {
     while (hangs_at(call)) pause();
 }
 
-static void *memory(size_t bytes) {
+static void *allocate_host(size_t bytes) {
     void *start = aligned_alloc(256, (bytes + 255) / 256 * 256);
     if (start) memset(start, 0xcd, bytes);
     return start;
@@ -115,28 +115,28 @@ extern "C" {
 
 Result cuInit(unsigned) { return wait_for_device("cuInit"), SUCCESS; }
 Result cuGetErrorName(Result, const char **name) { return *name = "AN_ERROR", SUCCESS; }
-Result cuGetErrorString(Result, const char **text) { return *text = "an error of the test's driver", SUCCESS; }
+Result cuGetErrorString(Result, const char **text) { return *text = "mock driver error", SUCCESS; }
 Result cuDriverGetVersion(int *version) { return *version = 12010, SUCCESS; }
 Result cuDeviceGetCount(int *count) { return *count = 1, SUCCESS; }
 Result cuDeviceGet(int *device, int ordinal) { return *device = ordinal, ordinal == 0 ? SUCCESS : INVALID_VALUE; }
 Result cuDeviceGetName(char *name, int length, int) { return snprintf(name, length, "no device"), SUCCESS; }
 Result cuDeviceGetAttribute(int *value, int attribute, int) {
-    // The compute capability, DMA-BUF, and that a device sees what others have written.
+    // Attributes: major compute capability (75), DMA-BUF support (124), and GPUDirect RDMA write ordering (118).
     *value = attribute == 75 ? 9 : attribute == 124 ? !getenv("TENFOUR_TEST_NO_DMA_BUF") : attribute == 118 ? 100 : 0;
     return SUCCESS;
 }
 Result cuDeviceTotalMem_v2(size_t *bytes, int) { return *bytes = (size_t)1 << 30, SUCCESS; }
 
 Result cuDevicePrimaryCtxRetain(void **context, int) {
-    std::lock_guard<std::mutex> held(lock);
-    retained++;
+    std::lock_guard<std::mutex> guard(lock);
+    retain_count++;
     return *context = &device_context, SUCCESS;
 }
 Result cuDevicePrimaryCtxRelease_v2(int) {
     wait_for_device("cuDevicePrimaryCtxRelease");
-    std::lock_guard<std::mutex> held(lock);
-    if (--retained) return SUCCESS;
-    if (!ranges.empty()) stop("memory that outlives its context");
+    std::lock_guard<std::mutex> guard(lock);
+    if (--retain_count) return SUCCESS;
+    if (!ranges.empty()) fail("memory is still allocated when the context is released");
     const char *released = getenv("TENFOUR_TEST_RELEASED");
     if (released) fclose(fopen(released, "w"));
     return SUCCESS;
@@ -145,7 +145,7 @@ Result cuCtxSetCurrent(void *context) { return current = context, SUCCESS; }
 Result cuCtxGetCurrent(void **context) { return *context = current, SUCCESS; }
 
 Result cuModuleLoadData(void **module, const void *image) {
-    need_context();
+    require_context();
     if (getenv("TENFOUR_TEST_OLD_DRIVER")) return UNSUPPORTED_PTX;
     std::string text((const char *)image);
     if (text.find(".version 8.1") == std::string::npos) return INVALID_VALUE;
@@ -157,133 +157,133 @@ Result cuModuleGetFunction(void **function, void *module, const char *name) {
 }
 Result cuModuleUnload(void *module) { return delete (std::string *)module, SUCCESS; }
 
-Result cuStreamCreate(void **stream, unsigned) { return need_context(), *stream = malloc(1), SUCCESS; }
+Result cuStreamCreate(void **stream, unsigned) { return require_context(), *stream = malloc(1), SUCCESS; }
 Result cuStreamDestroy_v2(void *stream) { return free(stream), SUCCESS; }
-Result cuStreamQuery(void *) { return need_context(), SUCCESS; }
-Result cuEventCreate(void **event, unsigned) { return need_context(), *event = new Event{0}, SUCCESS; }
+Result cuStreamQuery(void *) { return require_context(), SUCCESS; }
+Result cuEventCreate(void **event, unsigned) { return require_context(), *event = new Event{0}, SUCCESS; }
 Result cuEventDestroy_v2(void *event) { return delete (Event *)event, SUCCESS; }
-Result cuEventRecord(void *event, void *) { return ((Event *)event)->looks = 0, SUCCESS; }
+Result cuEventRecord(void *event, void *) { return ((Event *)event)->polls = 0, SUCCESS; }
 Result cuEventQuery(void *event) {
-    return !hangs_at("cuEventQuery") && ((Event *)event)->looks++ ? SUCCESS : NOT_READY;
+    return !hangs_at("cuEventQuery") && ((Event *)event)->polls++ ? SUCCESS : NOT_READY;
 }
 
 Result cuMemAlloc_v2(Address *start, size_t bytes) {
-    need_context();
+    require_context();
     wait_for_device("cuMemAlloc");
-    const size_t whole = (bytes + PAGE - 1) / PAGE * PAGE;
+    const size_t mapped_bytes = (bytes + PAGE - 1) / PAGE * PAGE;
     const int file = memfd_create("device", MFD_CLOEXEC);
-    if (file < 0 || ftruncate(file, whole)) stop("no memory");
-    void *real = mmap(nullptr, whole, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
-    void *shown = mmap(nullptr, whole, PROT_NONE, MAP_SHARED, file, 0);
-    if (real == MAP_FAILED || shown == MAP_FAILED) stop("no memory");
-    memset(real, 0xcd, bytes);
-    return *start = (Address)shown, add(shown, {bytes, DEVICE, (char *)real, file});
+    if (file < 0 || ftruncate(file, mapped_bytes)) fail("out of memory");
+    void *backing = mmap(nullptr, mapped_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    void *inaccessible = mmap(nullptr, mapped_bytes, PROT_NONE, MAP_SHARED, file, 0);
+    if (backing == MAP_FAILED || inaccessible == MAP_FAILED) fail("out of memory");
+    memset(backing, 0xcd, bytes);
+    return *start = (Address)inaccessible, add_range(inaccessible, {bytes, DEVICE, (char *)backing, file});
 }
 Result cuMemFree_v2(Address start) {
-    need_context();
+    require_context();
     wait_for_device("cuMemFree");
-    const Range range = take(start, DEVICE);
-    const size_t whole = (range.bytes + PAGE - 1) / PAGE * PAGE;
-    return munmap(range.real, whole), munmap((void *)start, whole), close(range.file), SUCCESS;
+    const Range range = remove_range(start, DEVICE);
+    const size_t mapped_bytes = (range.bytes + PAGE - 1) / PAGE * PAGE;
+    return munmap(range.backing, mapped_bytes), munmap((void *)start, mapped_bytes), close(range.file), SUCCESS;
 }
 Result cuMemHostAlloc(void **start, size_t bytes, unsigned) {
-    need_context();
+    require_context();
     wait_for_device("cuMemHostAlloc");
-    return *start = memory(bytes), add(*start, {bytes, PINNED, nullptr, -1});
+    return *start = allocate_host(bytes), add_range(*start, {bytes, PINNED, nullptr, -1});
 }
 Result cuMemFreeHost(void *start) {
-    need_context();
+    require_context();
     wait_for_device("cuMemFreeHost");
-    return take((Address)start, PINNED), free(start), SUCCESS;
+    return remove_range((Address)start, PINNED), free(start), SUCCESS;
 }
 Result cuMemHostRegister_v2(void *start, size_t bytes, unsigned) {
-    need_context();
+    require_context();
     wait_for_device("cuMemHostRegister");
-    return add(start, {bytes, REGISTERED, nullptr, -1});
+    return add_range(start, {bytes, REGISTERED, nullptr, -1});
 }
 Result cuMemHostUnregister(void *start) {
-    need_context();
+    require_context();
     wait_for_device("cuMemHostUnregister");
-    return take((Address)start, REGISTERED), SUCCESS;
+    return remove_range((Address)start, REGISTERED), SUCCESS;
 }
 
-// Of what it does not know, all answers are zero, and the device is none.
-Result cuPointerGetAttributes(unsigned count, const int *names, void **places, Address address) {
+// For an unknown address, all attributes are zero and the device ordinal is invalid.
+Result cuPointerGetAttributes(unsigned count, const int *names, void **outputs, Address address) {
     Address offset = 0;
-    const Range range = range_of(address, offset);
-    const char *told = getenv("TENFOUR_TEST_PIECES");
-    const size_t piece = told ? strtoull(told, nullptr, 10) : range.bytes, begin = piece ? offset / piece * piece : 0;
-    for (unsigned number = 0; number < count; number++) {
-        void *place = places[number];
-        switch (names[number]) {
-        case 1: *(void **)place = range.kind == DEVICE ? &device_context : nullptr; break;
-        case 2: *(unsigned *)place = !range.bytes ? 0 : range.kind == DEVICE ? 2 : 1; break;
-        case 8: *(unsigned *)place = 0; break;
-        case 9: *(int *)place = range.bytes ? 0 : -2; break;
-        case 11: *(Address *)place = range.bytes ? address - offset + begin : 0; break;
-        case 12: *(size_t *)place = piece < range.bytes - begin ? piece : range.bytes - begin; break;
+    const Range range = find_range(address, offset);
+    const char *setting = getenv("TENFOUR_TEST_MAPPING_BYTES");
+    const size_t mapping_bytes = setting ? strtoull(setting, nullptr, 10) : range.bytes, begin = mapping_bytes ? offset / mapping_bytes * mapping_bytes : 0;
+    for (unsigned index = 0; index < count; index++) {
+        void *output = outputs[index];
+        switch (names[index]) {
+        case 1: *(void **)output = range.kind == DEVICE ? &device_context : nullptr; break;
+        case 2: *(unsigned *)output = !range.bytes ? 0 : range.kind == DEVICE ? 2 : 1; break;
+        case 8: *(unsigned *)output = 0; break;
+        case 9: *(int *)output = range.bytes ? 0 : -2; break;
+        case 11: *(Address *)output = range.bytes ? address - offset + begin : 0; break;
+        case 12: *(size_t *)output = mapping_bytes < range.bytes - begin ? mapping_bytes : range.bytes - begin; break;
         default: return INVALID_VALUE;
         }
     }
     return SUCCESS;
 }
 Result cuMemGetHandleForAddressRange(int *handle, Address start, size_t bytes, int type, unsigned long long flags) {
-    need_context();
+    require_context();
     if (getenv("TENFOUR_TEST_NO_DMA_BUF")) return NOT_SUPPORTED;
     Address offset = 0;
-    const Range range = range_of(start, offset);
-    const size_t whole = (range.bytes + PAGE - 1) / PAGE * PAGE;
-    if (range.kind != DEVICE || type != 1 || flags || start % PAGE || bytes % PAGE || offset + bytes > whole) return INVALID_VALUE;
+    const Range range = find_range(start, offset);
+    const size_t mapped_bytes = (range.bytes + PAGE - 1) / PAGE * PAGE;
+    if (range.kind != DEVICE || type != 1 || flags || start % PAGE || bytes % PAGE || offset + bytes > mapped_bytes) return INVALID_VALUE;
     const std::string path = "/proc/self/fd/" + std::to_string(range.file);
     *handle = open(path.c_str(), O_RDWR | O_CLOEXEC);
     return lseek(*handle, offset, SEEK_SET) < 0 ? INVALID_VALUE : SUCCESS;
 }
 
 Result cuMemcpyHtoDAsync_v2(Address to, const void *from, size_t bytes, void *) {
-    need_context();
-    return memcpy(device(to, bytes, "a copy to what is not the device's"), from, bytes), SUCCESS;
+    require_context();
+    return memcpy(host_address(to, bytes, "copy destination is not device memory"), from, bytes), SUCCESS;
 }
 Result cuMemcpyDtoHAsync_v2(void *to, Address from, size_t bytes, void *) {
-    need_context();
-    need((Address)to, bytes, PINNED, "a copy to what is not pinned");
-    return memcpy(to, device(from, bytes, "a copy from what is not the device's"), bytes), SUCCESS;
+    require_context();
+    require_range((Address)to, bytes, PINNED, "copy destination is not pinned");
+    return memcpy(to, host_address(from, bytes, "copy source is not device memory"), bytes), SUCCESS;
 }
 Result cuMemcpyDtoDAsync_v2(Address to, Address from, size_t bytes, void *) {
-    need_context();
-    const char *source = device(from, bytes, "a copy from what is not the device's");
-    return memcpy(device(to, bytes, "a copy to what is not the device's"), source, bytes), SUCCESS;
+    require_context();
+    const char *source = host_address(from, bytes, "copy source is not device memory");
+    return memcpy(host_address(to, bytes, "copy destination is not device memory"), source, bytes), SUCCESS;
 }
-// For programs of tests, which fill and read memory as any user of CUDA does.
+// Synchronous copies, which tests use to fill and read device memory.
 Result cuMemcpyHtoD_v2(Address to, const void *from, size_t bytes) { return cuMemcpyHtoDAsync_v2(to, from, bytes, nullptr); }
 Result cuMemcpyDtoH_v2(void *to, Address from, size_t bytes) {
-    need_context();
-    return memcpy(to, device(from, bytes, "a copy from what is not the device's"), bytes), SUCCESS;
+    require_context();
+    return memcpy(to, host_address(from, bytes, "copy source is not device memory"), bytes), SUCCESS;
 }
 
-// A level of a digest, with the places where its bytes really are.
-static Level real_level(Level level, size_t bytes) {
-    level.from = (const uint4 *)device((Address)level.from, level.count * bytes, "a digest of what is not the device's");
-    level.to = (uint4 *)device((Address)level.to, level.count * 32, "a digest to what is not the device's");
+// Translates the device addresses of a hash tree level.
+static Level translate_level(Level level, size_t bytes) {
+    level.input = (const uint4 *)host_address((Address)level.input, level.count * bytes, "hash input is not device memory");
+    level.output = (uint4 *)host_address((Address)level.output, level.count * 32, "hash output is not device memory");
     return level;
 }
 
 Result cuLaunchKernel(void *function, unsigned blocks, unsigned stripes, unsigned depth, unsigned threads, unsigned, unsigned,
                       unsigned, void *, void **parameters, void **) {
-    need_context();
+    require_context();
     if (!blocks || !stripes || stripes > STRIPES_MAX || depth != 1 || threads != THREADS) return INVALID_VALUE;
     const std::string &name = *(const std::string *)function;
     if (name == "chunks" || name == "parents") {
         const bool has_chunks = name == "chunks";
-        const Level level = real_level(*(const Level *)parameters[0], has_chunks ? 1024 : 64);
-        if (level.count > (unsigned long long)blocks * THREADS) stop("a grid that is too small");
+        const Level level = translate_level(*(const Level *)parameters[0], has_chunks ? 1024 : 64);
+        if (level.count > (unsigned long long)blocks * THREADS) fail("the grid is too small");
         return (has_chunks ? chunks_on_host : parents_on_host)(blocks, &level), SUCCESS;
     }
-    Batch real = *(const Batch *)parameters[0], *batch = &real;
-    for (unsigned number = 0; number < stripes; number++) {
-        Stripe &stripe = real.stripes[number];
-        if (stripe.vectors > (unsigned long long)blocks * THREADS) stop("a grid that is too small");
+    Batch host_batch = *(const Batch *)parameters[0], *batch = &host_batch;
+    for (unsigned index = 0; index < stripes; index++) {
+        Stripe &stripe = host_batch.stripes[index];
+        if (stripe.vector_count > (unsigned long long)blocks * THREADS) fail("the grid is too small");
         for (uint4 *&shard : stripe.shards)
-            if (shard) shard = (uint4 *)device((Address)shard, stripe.vectors * sizeof(uint4), "a shard that is not the device's");
+            if (shard) shard = (uint4 *)host_address((Address)shard, stripe.vector_count * sizeof(uint4), "a shard is not in device memory");
     }
     if (name == "encode") encode_on_host(blocks, stripes, batch, nullptr);
     else if (name == "product1") product1_on_host(blocks, stripes, batch, (const Product<1> *)parameters[1]);

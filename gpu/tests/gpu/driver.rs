@@ -46,7 +46,7 @@ mod with_another_driver {
     use std::thread;
     use std::time::{Duration, Instant};
     use tenfour_erasure::best;
-    use tenfour_gpu::{DeviceError, Gpu, OpenError, When};
+    use tenfour_gpu::{DeviceError, Gpu, OffloadPolicy, OpenError};
     use tenfour_types::TimeScale;
 
     /// Runs `call`, and fails the test if it hangs.
@@ -66,7 +66,9 @@ mod with_another_driver {
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn old_driver_is_reported() {
-        let message = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
+        let message = Gpu::open(best(), OffloadPolicy::Always, 1)
+            .unwrap_err()
+            .to_string();
         assert!(
             message.contains("cuModuleLoadData") && message.contains("device 0: no device, sm_90"),
             "{message}"
@@ -77,7 +79,7 @@ mod with_another_driver {
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hung_driver_counts_as_absent() {
         shorten_timeouts();
-        for mode in [When::Measured, When::Always] {
+        for mode in [OffloadPolicy::Measured, OffloadPolicy::Always] {
             let OpenError { reason, .. } = run_with_timeout(move || Gpu::open(best(), mode, 1))
                 .expect_err("opening the GPU must fail when the driver hangs");
             let is_reported = reason.starts_with("the GPU timed out after 6000 ms")
@@ -89,7 +91,7 @@ mod with_another_driver {
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hang_during_measurement_disables_device() {
-        let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
+        let gpu = Arc::new(Gpu::open(best(), OffloadPolicy::Measured, 1).unwrap());
         let measure_result = run_with_timeout({
             let gpu = gpu.clone();
             move || gpu.measure()
@@ -98,13 +100,13 @@ mod with_another_driver {
             matches!(measure_result, Err(DeviceError::Hung(_))),
             "{measure_result:?}"
         );
-        assert_eq!(gpu.lost(), measure_result.err());
+        assert_eq!(gpu.failure(), measure_result.err());
     }
 
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hang_during_registration_disables_device() {
-        let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
+        let gpu = Arc::new(Gpu::open(best(), OffloadPolicy::Measured, 1).unwrap());
         shorten_timeouts();
         let (register_result, measure_result) = run_with_timeout({
             let gpu = gpu.clone();
@@ -116,7 +118,7 @@ mod with_another_driver {
             Err(DeviceError::Hung(Duration::from_secs(10)))
         );
         assert_eq!(
-            (measure_result.err(), gpu.lost()),
+            (measure_result.err(), gpu.failure()),
             (register_result.clone().err(), register_result.err())
         );
     }
@@ -124,7 +126,7 @@ mod with_another_driver {
     #[test]
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn release_frees_all_resources() {
-        let gpu = Gpu::open(best(), When::Always, 1).unwrap();
+        let gpu = Gpu::open(best(), OffloadPolicy::Always, 1).unwrap();
         let pages = vec![0_u8; 4096];
         let start_address = pages.as_ptr().addr();
         gpu.register(pages, start_address, 4096).unwrap();

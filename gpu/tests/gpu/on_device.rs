@@ -6,16 +6,16 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenfour_erasure::{BlockSums, best, block_sums, by_name};
-use tenfour_gpu::{Gpu, When};
+use tenfour_gpu::{Gpu, OffloadPolicy};
 
 type Shards = [Vec<u8>; 14];
 
 fn open_gpu() -> Gpu {
-    Gpu::open(best(), When::Always, 1).expect("these tests need a GPU")
+    Gpu::open(best(), OffloadPolicy::Always, 1).expect("these tests need a GPU")
 }
 
 fn counter(gpu: &Gpu, name: &str) -> u64 {
-    gpu.counted()
+    gpu.counters()
         .into_iter()
         .find(|(counter_name, _)| *counter_name == name)
         .unwrap()
@@ -74,8 +74,8 @@ pub fn encodes_many_lengths_from_many_threads() {
             });
         }
     });
-    println!("{gpu}: {:?}", gpu.counted());
-    assert_eq!(gpu.lost(), None);
+    println!("{gpu}: {:?}", gpu.counters());
+    assert_eq!(gpu.failure(), None);
     assert_eq!(counter(&gpu, "gpu_stripes"), 4 * lengths.len() as u64);
 }
 
@@ -110,7 +110,7 @@ pub fn rebuilds_every_loss_pattern() {
             "{lost_shards:?}"
         );
     }
-    assert_eq!(gpu.lost(), None);
+    assert_eq!(gpu.failure(), None);
     assert_eq!(counter(&gpu, "gpu_stripes"), 1470);
 }
 
@@ -140,7 +140,7 @@ pub fn registered_memory_is_read_without_staging() {
         )
         .unwrap();
     assert!(parity == expected);
-    assert_eq!((gpu.lost(), counter(&gpu, "gpu_stripes")), (None, 1));
+    assert_eq!((gpu.failure(), counter(&gpu, "gpu_stripes")), (None, 1));
 }
 
 /// Encodes and reconstructs data that is already in device memory.
@@ -190,7 +190,7 @@ pub fn cpu_and_device_are_both_measured() {
     let gpu = open_gpu();
     let costs = gpu.measure().unwrap();
     println!("{gpu}: {costs}");
-    assert_eq!((costs.0.len(), gpu.lost()), (20, None));
+    assert_eq!((costs.0.len(), gpu.failure()), (20, None));
 }
 
 /// Runs the benchmark behind `tenfour bench encode`.
@@ -204,5 +204,5 @@ pub fn benchmark_returns_rows() {
             "{row:?}"
         );
     }
-    assert_eq!((rows.len(), gpu.lost()), (11, None));
+    assert_eq!((rows.len(), gpu.failure()), (11, None));
 }

@@ -1,6 +1,6 @@
 //! Runs the probe on the current machine, with or without a GPU.
 
-use tenfour_gpu::{LOOKED_FOR, probe};
+use tenfour_gpu::{CUDA_LIBRARIES, probe};
 
 #[test]
 fn probe_is_repeatable_on_any_machine() {
@@ -15,7 +15,7 @@ fn probe_is_repeatable_on_any_machine() {
         }
     }
     assert!(
-        text.contains(LOOKED_FOR[1])
+        text.contains(CUDA_LIBRARIES[1])
             && text.contains(&format!("devices: {}", first_probe.devices.len()))
     );
     assert_eq!(probe(), first_probe);

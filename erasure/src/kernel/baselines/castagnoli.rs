@@ -5,7 +5,7 @@ use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
-use crate::kernel::dispatch::{check_block, common_length, places};
+use crate::kernel::dispatch::{check_block, common_length, output_pointers};
 use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64::split_halves;
 use crate::kernel::x86::crc512::{fold_step, from_lanes, xor_lanes};
@@ -88,7 +88,7 @@ impl Checksum<V> for FoldedCrc32c {
     }
 }
 
-mod summed {
+mod with_checksums {
     use super::{FoldedCrc32c, V};
     use crate::kernel::{dispatch::encode_loop, generic};
 
@@ -124,14 +124,14 @@ impl Crc32cEncoder {
     ) -> [u64; TOTAL_SHARDS] {
         check_block(&block, common_length(data, parity));
         let inputs = data.map(<[u8]>::as_ptr);
-        let (outputs, is_aligned) = places::<V>(parity);
+        let (outputs, is_aligned) = output_pointers::<V>(parity);
         // SAFETY: `self` proves CPU support; the block is within all slices; `&mut` rules out
         // overlap.
         unsafe {
             if non_temporal && is_aligned {
-                summed::encode::<true>(&inputs, &outputs, block)
+                with_checksums::encode::<true>(&inputs, &outputs, block)
             } else {
-                summed::encode::<false>(&inputs, &outputs, block)
+                with_checksums::encode::<false>(&inputs, &outputs, block)
             }
         }
     }

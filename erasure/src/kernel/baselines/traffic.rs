@@ -6,7 +6,7 @@ use std::arch::x86_64::{__m256i, __m512i};
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
-use crate::kernel::dispatch::{common_length, places};
+use crate::kernel::dispatch::{common_length, output_pointers};
 use crate::kernel::vector::Vector;
 use crate::kernel::vector::{load_all, store_all};
 use crate::kernel::x86::{avx2, gfni512};
@@ -52,7 +52,7 @@ impl TrafficGenerator {
     ) {
         let bytes = common_length(sources, outputs);
         let inputs = sources.map(<[u8]>::as_ptr);
-        let (output_pointers, is_aligned) = places::<gfni512::V>(outputs);
+        let (output_pointers, is_aligned) = output_pointers::<gfni512::V>(outputs);
         // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
         unsafe {
             match (self, outputs.len(), non_temporal && is_aligned) {

@@ -20,13 +20,13 @@ impl Avx2 {
 }
 
 #[derive(Clone, Copy)]
-struct W(__m256i);
+struct WordVector(__m256i);
 
-impl Words for W {
+impl Words for WordVector {
     const LANES: usize = 8;
 
     #[inline(always)]
-    unsafe fn same(value: u32) -> Self {
+    unsafe fn splat(value: u32) -> Self {
         // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm256_set1_epi32(value.cast_signed()) })
     }
@@ -85,10 +85,10 @@ impl Words for W {
 
     /// Transposes two 8×8 matrices of words, by interleaving words, then pairs, then vector halves.
     #[inline(always)]
-    unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
+    unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
         unsafe {
-            let mut words = [Self::same(0); BLOCK_WORDS];
+            let mut words = [Self::splat(0); BLOCK_WORDS];
             let mut half = 0;
             while half < 2 {
                 let mut rows = [_mm256_loadu_si256(inputs[0].add(offset + half * 32).cast()); 8];
@@ -100,23 +100,23 @@ impl Words for W {
                 // After this loop, half `q` of `columns[4*g + w]` holds word `4*q + w` of lanes
                 // `4*g` to `4*g + 3`.
                 let mut columns = rows;
-                let mut group = 0;
-                while group < 8 {
+                let mut first_lane = 0;
+                while first_lane < 8 {
                     let [a, b, c, d] = [
-                        rows[group],
-                        rows[group + 1],
-                        rows[group + 2],
-                        rows[group + 3],
+                        rows[first_lane],
+                        rows[first_lane + 1],
+                        rows[first_lane + 2],
+                        rows[first_lane + 3],
                     ];
                     let [low_ab, low_cd] =
                         [_mm256_unpacklo_epi32(a, b), _mm256_unpacklo_epi32(c, d)];
                     let [high_ab, high_cd] =
                         [_mm256_unpackhi_epi32(a, b), _mm256_unpackhi_epi32(c, d)];
-                    columns[group] = _mm256_unpacklo_epi64(low_ab, low_cd);
-                    columns[group + 1] = _mm256_unpackhi_epi64(low_ab, low_cd);
-                    columns[group + 2] = _mm256_unpacklo_epi64(high_ab, high_cd);
-                    columns[group + 3] = _mm256_unpackhi_epi64(high_ab, high_cd);
-                    group += 4;
+                    columns[first_lane] = _mm256_unpacklo_epi64(low_ab, low_cd);
+                    columns[first_lane + 1] = _mm256_unpackhi_epi64(low_ab, low_cd);
+                    columns[first_lane + 2] = _mm256_unpacklo_epi64(high_ab, high_cd);
+                    columns[first_lane + 3] = _mm256_unpackhi_epi64(high_ab, high_cd);
+                    first_lane += 4;
                 }
                 let mut word = 0;
                 while word < 4 {
@@ -132,7 +132,7 @@ impl Words for W {
     }
 
     #[inline(always)]
-    unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
         let mut words = [0_u32; 8];
         let mut lane = 0;
         while lane < 8 {
@@ -144,7 +144,7 @@ impl Words for W {
     }
 
     #[inline(always)]
-    unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         // SAFETY: both types are 32 bytes, and any bit pattern is a valid `u32`.
         let words: [u32; 8] = unsafe { std::mem::transmute(self.0) };
         let mut lane = 0;
@@ -155,4 +155,4 @@ impl Words for W {
     }
 }
 
-kernel!(Avx2, "avx2", W, Pair<W>, least 2, #[target_feature(enable = "avx2")]);
+kernel!(Avx2, "avx2", WordVector, Pair<WordVector>, min_streams 2, #[target_feature(enable = "avx2")]);

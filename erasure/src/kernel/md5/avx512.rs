@@ -21,9 +21,9 @@ impl Avx512 {
 }
 
 #[derive(Clone, Copy)]
-struct W(__m512i);
+struct WordVector(__m512i);
 
-impl W {
+impl WordVector {
     /// Adds the three-input boolean function with the truth table `TABLE` to `self`.
     #[inline(always)]
     unsafe fn add_ternary_logic<const TABLE: i32>(self, b: Self, c: Self, d: Self) -> Self {
@@ -32,11 +32,11 @@ impl W {
     }
 }
 
-impl Words for W {
+impl Words for WordVector {
     const LANES: usize = 16;
 
     #[inline(always)]
-    unsafe fn same(value: u32) -> Self {
+    unsafe fn splat(value: u32) -> Self {
         // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm512_set1_epi32(value.cast_signed()) })
     }
@@ -79,7 +79,7 @@ impl Words for W {
 
     /// Transposes a 16×16 matrix of words, by interleaving words, then pairs, then vector quarters.
     #[inline(always)]
-    unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
+    unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
         unsafe {
             let mut rows = [_mm512_loadu_si512(inputs[0].add(offset).cast()); 16];
@@ -91,21 +91,21 @@ impl Words for W {
             // After this loop, quarter `q` of `columns[4*g + w]` holds word `4*q + w` of lanes
             // `4*g` to `4*g + 3`.
             let mut columns = rows;
-            let mut group = 0;
-            while group < 16 {
+            let mut first_lane = 0;
+            while first_lane < 16 {
                 let [a, b, c, d] = [
-                    rows[group],
-                    rows[group + 1],
-                    rows[group + 2],
-                    rows[group + 3],
+                    rows[first_lane],
+                    rows[first_lane + 1],
+                    rows[first_lane + 2],
+                    rows[first_lane + 3],
                 ];
                 let [low_ab, low_cd] = [_mm512_unpacklo_epi32(a, b), _mm512_unpacklo_epi32(c, d)];
                 let [high_ab, high_cd] = [_mm512_unpackhi_epi32(a, b), _mm512_unpackhi_epi32(c, d)];
-                columns[group] = _mm512_unpacklo_epi64(low_ab, low_cd);
-                columns[group + 1] = _mm512_unpackhi_epi64(low_ab, low_cd);
-                columns[group + 2] = _mm512_unpacklo_epi64(high_ab, high_cd);
-                columns[group + 3] = _mm512_unpackhi_epi64(high_ab, high_cd);
-                group += 4;
+                columns[first_lane] = _mm512_unpacklo_epi64(low_ab, low_cd);
+                columns[first_lane + 1] = _mm512_unpackhi_epi64(low_ab, low_cd);
+                columns[first_lane + 2] = _mm512_unpacklo_epi64(high_ab, high_cd);
+                columns[first_lane + 3] = _mm512_unpackhi_epi64(high_ab, high_cd);
+                first_lane += 4;
             }
             let mut words = [Self(columns[0]); 16];
             let mut word = 0;
@@ -131,7 +131,7 @@ impl Words for W {
     }
 
     #[inline(always)]
-    unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
         // SAFETY: the CPU supports the instruction set; all 16 gathered words are within the array.
         Self(unsafe {
             _mm512_i32gather_epi32::<4>(chain_offsets(), chains.as_ptr().cast::<i32>().add(word))
@@ -139,7 +139,7 @@ impl Words for W {
     }
 
     #[inline(always)]
-    unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         // SAFETY: the CPU supports the instruction set; all 16 scattered words are within the
         // array.
         unsafe {
@@ -162,4 +162,4 @@ unsafe fn chain_offsets() -> __m512i {
     }
 }
 
-kernel!(Avx512, "avx512", W, W, least 2, #[target_feature(enable = "avx512f")]);
+kernel!(Avx512, "avx512", WordVector, WordVector, min_streams 2, #[target_feature(enable = "avx512f")]);

@@ -16,7 +16,7 @@ mod avx512;
 mod neon;
 mod portable;
 #[cfg(target_arch = "x86_64")]
-mod summed;
+mod with_crc;
 
 use std::fmt::Debug;
 
@@ -44,7 +44,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     /// Returns the number of streams processed in parallel.
     fn lanes(&self) -> usize;
     /// Returns the minimum number of streams for which the kernel beats sequential hashing.
-    fn least(&self) -> usize;
+    fn min_streams(&self) -> usize;
     /// Compresses each input into the corresponding MD5 state in `chains`. Panics unless there are
     /// as many states as inputs, there are at most `lanes` inputs, and all inputs have the same
     /// length, a multiple of 64.
@@ -128,7 +128,7 @@ trait Words: Copy {
     /// Broadcasts `value` to all lanes.
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn same(value: u32) -> Self;
+    unsafe fn splat(value: u32) -> Self;
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn add(self, other: Self) -> Self;
@@ -155,17 +155,17 @@ trait Words: Copy {
     /// # Safety
     /// The CPU must support the instruction set, and 64 bytes at `offset` from each of the first
     /// `LANES` inputs must be readable.
-    unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
+    unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
     /// Loads state word `word` of the first `LANES` streams into a vector.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self;
+    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self;
     /// Stores each lane to state word `word` of its stream.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize);
+    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize);
 }
 
 /// Two vectors used as one. This doubles the lane count, and each vector's instructions hide the
@@ -177,9 +177,9 @@ impl<W: Words> Words for Pair<W> {
     const LANES: usize = 2 * W::LANES;
 
     #[inline(always)]
-    unsafe fn same(value: u32) -> Self {
+    unsafe fn splat(value: u32) -> Self {
         // SAFETY: guaranteed by the caller, here and below.
-        unsafe { Self(W::same(value), W::same(value)) }
+        unsafe { Self(W::splat(value), W::splat(value)) }
     }
 
     #[inline(always)]
@@ -224,12 +224,16 @@ impl<W: Words> Words for Pair<W> {
     }
 
     #[inline(always)]
-    unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
+    unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         let mut upper_inputs = *inputs;
         upper_inputs.rotate_left(W::LANES);
         // SAFETY: as above; `upper_inputs` starts with the second vector's inputs.
-        let (lower_words, upper_words) =
-            unsafe { (W::block(inputs, offset), W::block(&upper_inputs, offset)) };
+        let (lower_words, upper_words) = unsafe {
+            (
+                W::load_block(inputs, offset),
+                W::load_block(&upper_inputs, offset),
+            )
+        };
         let mut words = [Self(lower_words[0], upper_words[0]); BLOCK_WORDS];
         let mut word = 1;
         while word < BLOCK_WORDS {
@@ -240,37 +244,42 @@ impl<W: Words> Words for Pair<W> {
     }
 
     #[inline(always)]
-    unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
         let mut upper_chains = *chains;
         upper_chains.rotate_left(W::LANES);
         // SAFETY: as above.
-        unsafe { Self(W::take(chains, word), W::take(&upper_chains, word)) }
+        unsafe {
+            Self(
+                W::gather_state(chains, word),
+                W::gather_state(&upper_chains, word),
+            )
+        }
     }
 
     #[inline(always)]
-    unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         // SAFETY: as above.
         unsafe {
-            self.0.put(chains, word);
+            self.0.scatter_state(chains, word);
             chains.rotate_left(W::LANES);
-            self.1.put(chains, word);
+            self.1.scatter_state(chains, word);
             chains.rotate_right(W::LANES);
         }
     }
 }
 
 /// Runs one MD5 round: 16 steps, as four groups of four. Each group updates every state word once.
-macro_rules! four_steps {
-    ($function:ident, $chain:ident, $words:ident, $first:expr, $index:expr, $($place:tt: $left:literal),*) => {
+macro_rules! md5_round {
+    ($function:ident, $chain:ident, $words:ident, $first_step:expr, $word_index:expr, $($state_word:tt: $rotation:literal),*) => {
         let mut step = 0;
         while step < 16 {
             $({
-                let at = $first + step + (4 - $place) % 4;
+                let step_index = $first_step + step + (4 - $state_word) % 4;
                 let [a, b, c, d] = [
-                    $chain[$place], $chain[($place + 1) % 4], $chain[($place + 2) % 4], $chain[($place + 3) % 4],
+                    $chain[$state_word], $chain[($state_word + 1) % 4], $chain[($state_word + 2) % 4], $chain[($state_word + 3) % 4],
                 ];
-                let sum = a.add($words[$index(at)].add(W::same(SINES[at])));
-                $chain[$place] = sum.$function(b, c, d).rotate::<$left, { 32 - $left }>().add(b);
+                let sum = a.add($words[$word_index(step_index)].add(W::splat(SINES[step_index])));
+                $chain[$state_word] = sum.$function(b, c, d).rotate::<$rotation, { 32 - $rotation }>().add(b);
             })*
             step += 4;
         }
@@ -307,19 +316,19 @@ unsafe fn advance<W: Words>(
     // block_count`.
     unsafe {
         let mut chain = [
-            W::take(chains, 0),
-            W::take(chains, 1),
-            W::take(chains, 2),
-            W::take(chains, 3),
+            W::gather_state(chains, 0),
+            W::gather_state(chains, 1),
+            W::gather_state(chains, 2),
+            W::gather_state(chains, 3),
         ];
         let mut block_index = 0;
         while block_index < block_count {
-            let words = W::block(inputs, block_index * BLOCK_BYTES);
+            let words = W::load_block(inputs, block_index * BLOCK_BYTES);
             let previous_chain = chain;
-            four_steps!(add_f, chain, words, 0, round_1_word, 0: 7, 3: 12, 2: 17, 1: 22);
-            four_steps!(add_g, chain, words, 16, round_2_word, 0: 5, 3: 9, 2: 14, 1: 20);
-            four_steps!(add_h, chain, words, 32, round_3_word, 0: 4, 3: 11, 2: 16, 1: 23);
-            four_steps!(add_i, chain, words, 48, round_4_word, 0: 6, 3: 10, 2: 15, 1: 21);
+            md5_round!(add_f, chain, words, 0, round_1_word, 0: 7, 3: 12, 2: 17, 1: 22);
+            md5_round!(add_g, chain, words, 16, round_2_word, 0: 5, 3: 9, 2: 14, 1: 20);
+            md5_round!(add_h, chain, words, 32, round_3_word, 0: 4, 3: 11, 2: 16, 1: 23);
+            md5_round!(add_i, chain, words, 48, round_4_word, 0: 6, 3: 10, 2: 15, 1: 21);
             chain = [
                 chain[0].add(previous_chain[0]),
                 chain[1].add(previous_chain[1]),
@@ -329,10 +338,10 @@ unsafe fn advance<W: Words>(
             block_index += 1;
         }
         let [a, b, c, d] = chain;
-        a.put(chains, 0);
-        b.put(chains, 1);
-        c.put(chains, 2);
-        d.put(chains, 3);
+        a.scatter_state(chains, 0);
+        b.scatter_state(chains, 1);
+        c.scatter_state(chains, 2);
+        d.scatter_state(chains, 3);
     }
 }
 
@@ -342,7 +351,7 @@ pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: 
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU supports these instructions.
-        return unsafe { summed::compress_and_fold_crc(chain, blocks, previous_crc) };
+        return unsafe { with_crc::compress_and_fold_crc(chain, blocks, previous_crc) };
     }
     compress(chain, blocks);
     crc64_combine(previous_crc, crc64(blocks), blocks.len() as u64)
@@ -394,30 +403,30 @@ fn advance_padded_lanes(
 }
 
 /// Defines the MD5 kernel for an instruction set. Generates two wrappers of the generic loop that
-/// enable the target features. The wrapper for the narrow vector type `$few` is used if the streams
-/// fit into its lanes, and the wrapper for the wide type `$all` otherwise. `$least` is the minimum
-/// number of streams for which the kernel pays off. The type `$kernel` must only be constructible
-/// if the CPU has the features.
+/// enable the target features. The wrapper for the narrow vector type `$narrow` is used if the
+/// streams fit into its lanes, and the wrapper for the wide type `$wide` otherwise. `$min_streams`
+/// is the minimum number of streams for which the kernel pays off. The type `$kernel` must only be
+/// constructible if the CPU has the features.
 macro_rules! kernel {
-    ($kernel:ident, $name:literal, $few:ty, $all:ty, least $least:literal $(, #[$enable:meta])?) => {
+    ($kernel:ident, $name:literal, $narrow:ty, $wide:ty, min_streams $min_streams:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?
-        unsafe fn advance_few(
+        unsafe fn advance_narrow(
             chains: &mut [$crate::kernel::md5::Chain; $crate::kernel::md5::LANES_MAX],
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
-            blocks: usize,
+            block_count: usize,
         ) {
             // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
-            unsafe { $crate::kernel::md5::advance::<$few>(chains, inputs, blocks) }
+            unsafe { $crate::kernel::md5::advance::<$narrow>(chains, inputs, block_count) }
         }
 
         $(#[$enable])?
-        unsafe fn advance_all(
+        unsafe fn advance_wide(
             chains: &mut [$crate::kernel::md5::Chain; $crate::kernel::md5::LANES_MAX],
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
-            blocks: usize,
+            block_count: usize,
         ) {
             // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
-            unsafe { $crate::kernel::md5::advance::<$all>(chains, inputs, blocks) }
+            unsafe { $crate::kernel::md5::advance::<$wide>(chains, inputs, block_count) }
         }
 
         impl $crate::kernel::md5::Kernel for $kernel {
@@ -426,23 +435,23 @@ macro_rules! kernel {
             }
 
             fn lanes(&self) -> usize {
-                <$all as $crate::kernel::md5::Words>::LANES
+                <$wide as $crate::kernel::md5::Words>::LANES
             }
 
-            fn least(&self) -> usize {
-                $least
+            fn min_streams(&self) -> usize {
+                $min_streams
             }
 
             fn advance(&self, chains: &mut [$crate::kernel::md5::Chain], inputs: &[&[u8]]) {
-                let few = inputs.len() <= <$few as $crate::kernel::md5::Words>::LANES;
-                $crate::kernel::md5::advance_padded_lanes(self.lanes(), chains, inputs, |chains, inputs, blocks| {
+                let fits_narrow = inputs.len() <= <$narrow as $crate::kernel::md5::Words>::LANES;
+                $crate::kernel::md5::advance_padded_lanes(self.lanes(), chains, inputs, |chains, inputs, block_count| {
                     // SAFETY: `self` proves CPU support; every pointer comes from a slice of
-                    // `64 * blocks` bytes.
+                    // `64 * block_count` bytes.
                     unsafe {
-                        if few {
-                            advance_few(chains, inputs, blocks);
+                        if fits_narrow {
+                            advance_narrow(chains, inputs, block_count);
                         } else {
-                            advance_all(chains, inputs, blocks);
+                            advance_wide(chains, inputs, block_count);
                         }
                     }
                 });

@@ -25,13 +25,13 @@ impl Neon {
 }
 
 #[derive(Clone, Copy)]
-struct W(uint32x4_t);
+struct WordVector(uint32x4_t);
 
-impl Words for W {
+impl Words for WordVector {
     const LANES: usize = 4;
 
     #[inline(always)]
-    unsafe fn same(value: u32) -> Self {
+    unsafe fn splat(value: u32) -> Self {
         // SAFETY: the CPU supports the instruction set.
         Self(unsafe { vdupq_n_u32(value) })
     }
@@ -74,26 +74,26 @@ impl Words for W {
 
     /// Transposes four 4×4 matrices of words, by interleaving words, then pairs.
     #[inline(always)]
-    unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
+    unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable; the
         // loads need no alignment.
         unsafe {
-            let mut words = [Self::same(0); BLOCK_WORDS];
+            let mut words = [Self::splat(0); BLOCK_WORDS];
             let mut word = 0;
             while word < BLOCK_WORDS {
-                let mut lines = [vdupq_n_u32(0); 4];
+                let mut rows = [vdupq_n_u32(0); 4];
                 let mut lane = 0;
                 while lane < 4 {
-                    lines[lane] = vld1q_u32(inputs[lane].add(offset + 4 * word).cast());
+                    rows[lane] = vld1q_u32(inputs[lane].add(offset + 4 * word).cast());
                     lane += 1;
                 }
-                let [a, b, c, d] = lines;
+                let [a, b, c, d] = rows;
                 let (even, odd) = (
                     [vtrn1q_u32(a, b), vtrn1q_u32(c, d)],
                     [vtrn2q_u32(a, b), vtrn2q_u32(c, d)],
                 );
-                let [first, third] = pairs(even);
-                let [second, fourth] = pairs(odd);
+                let [first, third] = transpose_pairs(even);
+                let [second, fourth] = transpose_pairs(odd);
                 (words[word], words[word + 1]) = (first, second);
                 (words[word + 2], words[word + 3]) = (third, fourth);
                 word += 4;
@@ -103,7 +103,7 @@ impl Words for W {
     }
 
     #[inline(always)]
-    unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
         let words = [
             chains[0][word],
             chains[1][word],
@@ -115,7 +115,7 @@ impl Words for W {
     }
 
     #[inline(always)]
-    unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         let mut words = [0; 4];
         // SAFETY: the CPU supports the instruction set and the array is 16 bytes.
         unsafe { vst1q_u32(words.as_mut_ptr(), self.0) };
@@ -132,15 +132,15 @@ impl Words for W {
 /// # Safety
 /// The CPU must support NEON.
 #[inline(always)]
-unsafe fn pairs([a, b]: [uint32x4_t; 2]) -> [W; 2] {
+unsafe fn transpose_pairs([a, b]: [uint32x4_t; 2]) -> [WordVector; 2] {
     // SAFETY: guaranteed by the caller.
     unsafe {
         let (a, b) = (vreinterpretq_u64_u32(a), vreinterpretq_u64_u32(b));
         [
-            W(vreinterpretq_u32_u64(vtrn1q_u64(a, b))),
-            W(vreinterpretq_u32_u64(vtrn2q_u64(a, b))),
+            WordVector(vreinterpretq_u32_u64(vtrn1q_u64(a, b))),
+            WordVector(vreinterpretq_u32_u64(vtrn2q_u64(a, b))),
         ]
     }
 }
 
-kernel!(Neon, "neon", Lanes<4>, Pair<Pair<W>>, least 3, #[target_feature(enable = "neon")]);
+kernel!(Neon, "neon", Lanes<4>, Pair<Pair<WordVector>>, min_streams 3, #[target_feature(enable = "neon")]);

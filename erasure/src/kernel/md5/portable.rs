@@ -8,7 +8,7 @@ use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Portable4;
 
-type W = Lanes<4>;
+type WordVector = Lanes<4>;
 
 #[derive(Clone, Copy)]
 pub(super) struct Lanes<const N: usize>([u32; N]);
@@ -69,7 +69,7 @@ impl<const N: usize> Words for Lanes<N> {
     const LANES: usize = N;
 
     #[inline(always)]
-    unsafe fn same(value: u32) -> Self {
+    unsafe fn splat(value: u32) -> Self {
         Self([value; N])
     }
 
@@ -110,7 +110,7 @@ impl<const N: usize> Words for Lanes<N> {
     }
 
     #[inline(always)]
-    unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
+    unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         let mut words = [Self([0; N]); BLOCK_WORDS];
         let mut lane = 0;
         while lane < N {
@@ -132,7 +132,7 @@ impl<const N: usize> Words for Lanes<N> {
     }
 
     #[inline(always)]
-    unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
         let mut words = [0; N];
         let mut lane = 0;
         while lane < N {
@@ -143,7 +143,7 @@ impl<const N: usize> Words for Lanes<N> {
     }
 
     #[inline(always)]
-    unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         let mut lane = 0;
         while lane < N {
             chains[lane][word] = self.0[lane];
@@ -152,7 +152,7 @@ impl<const N: usize> Words for Lanes<N> {
     }
 }
 
-kernel!(Portable4, "portable", W, W, least 3);
+kernel!(Portable4, "portable", WordVector, WordVector, min_streams 3);
 
 /// Compresses the whole blocks of one stream, and ignores any remainder.
 pub(crate) fn compress(chain: &mut Chain, input: &[u8]) {

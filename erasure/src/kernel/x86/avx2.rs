@@ -67,22 +67,22 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn load(from: *const u8) -> Self {
+    unsafe fn load(source: *const u8) -> Self {
         // SAFETY: the CPU supports the instruction set and 32 bytes are readable.
-        Self(unsafe { _mm256_loadu_si256(from.cast()) })
+        Self(unsafe { _mm256_loadu_si256(source.cast()) })
     }
 
     #[inline(always)]
-    unsafe fn store(self, to: *mut u8) {
+    unsafe fn store(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set and 32 bytes are writable.
-        unsafe { _mm256_storeu_si256(to.cast(), self.0) };
+        unsafe { _mm256_storeu_si256(destination.cast(), self.0) };
     }
 
     #[inline(always)]
-    unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `to` is a
-        // multiple of 32.
-        unsafe { _mm256_stream_si256(to.cast(), self.0) };
+    unsafe fn stream(self, destination: *mut u8) {
+        // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `destination` is
+        // a multiple of 32.
+        unsafe { _mm256_stream_si256(destination.cast(), self.0) };
     }
 
     #[inline(always)]

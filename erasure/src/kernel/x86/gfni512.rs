@@ -56,22 +56,22 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn load(from: *const u8) -> Self {
+    unsafe fn load(source: *const u8) -> Self {
         // SAFETY: the CPU supports the instruction set and 64 bytes are readable.
-        Self(unsafe { _mm512_loadu_si512(from.cast()) })
+        Self(unsafe { _mm512_loadu_si512(source.cast()) })
     }
 
     #[inline(always)]
-    unsafe fn store(self, to: *mut u8) {
+    unsafe fn store(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set and 64 bytes are writable.
-        unsafe { _mm512_storeu_si512(to.cast(), self.0) };
+        unsafe { _mm512_storeu_si512(destination.cast(), self.0) };
     }
 
     #[inline(always)]
-    unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the CPU supports the instruction set, 64 bytes are writable, and `to` is a
-        // multiple of 64.
-        unsafe { _mm512_stream_si512(to.cast(), self.0) };
+    unsafe fn stream(self, destination: *mut u8) {
+        // SAFETY: the CPU supports the instruction set, 64 bytes are writable, and `destination` is
+        // a multiple of 64.
+        unsafe { _mm512_stream_si512(destination.cast(), self.0) };
     }
 
     #[inline(always)]

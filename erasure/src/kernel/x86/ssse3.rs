@@ -56,22 +56,22 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn load(from: *const u8) -> Self {
+    unsafe fn load(source: *const u8) -> Self {
         // SAFETY: the CPU supports the instruction set and 16 bytes are readable.
-        Self(unsafe { _mm_loadu_si128(from.cast()) })
+        Self(unsafe { _mm_loadu_si128(source.cast()) })
     }
 
     #[inline(always)]
-    unsafe fn store(self, to: *mut u8) {
+    unsafe fn store(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set and 16 bytes are writable.
-        unsafe { _mm_storeu_si128(to.cast(), self.0) };
+        unsafe { _mm_storeu_si128(destination.cast(), self.0) };
     }
 
     #[inline(always)]
-    unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the CPU supports the instruction set, 16 bytes are writable, and `to` is a
-        // multiple of 16.
-        unsafe { _mm_stream_si128(to.cast(), self.0) };
+    unsafe fn stream(self, destination: *mut u8) {
+        // SAFETY: the CPU supports the instruction set, 16 bytes are writable, and `destination` is
+        // a multiple of 16.
+        unsafe { _mm_stream_si128(destination.cast(), self.0) };
     }
 
     #[inline(always)]

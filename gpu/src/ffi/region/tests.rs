@@ -294,7 +294,7 @@ fn runs_against_mock_driver() {
         ),
         (
             "contiguous_mappings_form_one_region",
-            ("TENFOUR_TEST_PIECES", "4096"),
+            ("TENFOUR_TEST_MAPPING_BYTES", "4096"),
         ),
     ] {
         let mut command = Command::new(std::env::current_exe().unwrap());
