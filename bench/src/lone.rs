@@ -48,8 +48,8 @@ pub struct LoneArguments {
     #[command(flatten)]
     fabric: FabricArguments,
     /// Parent directory for the temporary clusters; put it on the disks to be measured.
-    #[arg(long, value_name = "DIR")]
-    folder: Option<PathBuf>,
+    #[arg(long = "folder", value_name = "DIR")]
+    dir: Option<PathBuf>,
 }
 
 /// One of the two clusters.
@@ -73,7 +73,7 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
         arguments.sizes.iter().all(|size| size.0 > 0),
         "--sizes must not include 0"
     );
-    let dir = temporary::directory(arguments.folder.as_deref())?;
+    let dir = temporary::directory(arguments.dir.as_deref())?;
     let start = async |name: &str, level: Level| {
         // The level is written into the configuration files of the new cluster.
         level.set_process_max();

@@ -58,8 +58,8 @@ pub struct RepairArguments {
     #[command(flatten)]
     fabric: FabricArguments,
     /// Parent directory for the temporary cluster; put it on the disks to be measured.
-    #[arg(long, value_name = "DIR")]
-    folder: Option<PathBuf>,
+    #[arg(long = "folder", value_name = "DIR")]
+    dir: Option<PathBuf>,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -89,7 +89,7 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
             arguments.object
         );
     }
-    let dir = temporary::directory(arguments.folder.as_deref())?;
+    let dir = temporary::directory(arguments.dir.as_deref())?;
     eprintln!("starting a cluster in {} …", dir.path().display());
     let options = temporary::cluster_options(&arguments.fabric, "fast")?;
     let cluster = LocalCluster::start(dir.path(), options, true).await?;
@@ -107,10 +107,10 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     node_config.repair_bandwidth = arguments.repair_bandwidth;
     config::write_private(&config_path, &node_config)?;
     let disk_dir = node_config
-        .targets
+        .disks
         .first()
         .context("the node has no disk")?
-        .folder
+        .dir
         .clone();
 
     let (initial_cpu_seconds, initial_helper_bytes) = (

@@ -24,8 +24,8 @@ pub struct VersionsArguments {
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     keys: u64,
     /// Versions per key for the listing measurement.
-    #[arg(long, value_name = "COUNT", default_value_t = 3)]
-    versions_each: u64,
+    #[arg(long = "versions-each", value_name = "COUNT", default_value_t = 3)]
+    versions_per_key: u64,
     /// Concurrent requests while storing the keys.
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
     concurrency: u64,
@@ -42,7 +42,7 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     rows.push(measure_key(&client, multi_version_key, arguments.versions).await?);
     table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
 
-    for _ in 0..arguments.versions_each {
+    for _ in 0..arguments.versions_per_key {
         list::store(&client, 0, arguments.keys, 1, arguments.concurrency.max(1)).await?;
     }
     let (mut key_page_latencies, mut version_page_latencies) = (Vec::new(), Vec::new());
@@ -62,7 +62,7 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
             "the version listing page has an unexpected size: {version_count} versions"
         );
     }
-    let label = format!("{} × {}", arguments.keys, arguments.versions_each);
+    let label = format!("{} × {}", arguments.keys, arguments.versions_per_key);
     let row = vec![
         label,
         list::format_median_ms(&mut key_page_latencies),

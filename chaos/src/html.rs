@@ -96,7 +96,7 @@ fn render_timeline(run: &RunReport) -> String {
         for fault in run
             .faults
             .iter()
-            .filter(|fault| fault.happened && fault.victim == *victim)
+            .filter(|fault| fault.was_injected && fault.victim == *victim)
         {
             let (left, width) = (
                 time_to_x(fault.at),

@@ -89,7 +89,7 @@ impl RunReport {
         for fault in &self.faults {
             let (injected_count, skipped_count) =
                 counts_by_kind.entry(fault.kind.name()).or_default();
-            *(if fault.happened {
+            *(if fault.was_injected {
                 injected_count
             } else {
                 skipped_count

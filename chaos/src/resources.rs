@@ -123,7 +123,7 @@ fn unexplained_exits(
     let faults_of_kind = |kinds: &'static [FaultKind]| {
         faults
             .iter()
-            .filter(|fault| fault.happened && kinds.contains(&fault.kind))
+            .filter(|fault| fault.was_injected && kinds.contains(&fault.kind))
     };
     let injected_kill_count = faults_of_kind(&[
         FaultKind::KillNode,
@@ -190,7 +190,7 @@ mod tests {
             at: 0,
             until: 0,
             note: String::new(),
-            happened: true,
+            was_injected: true,
         };
         let pause_fault = InjectedFault {
             kind: FaultKind::PauseNode,

@@ -383,7 +383,7 @@ mod tests {
             findings.len() > 2
                 && findings
                     .iter()
-                    .all(|finding| finding.verdict == Severity::Well),
+                    .all(|finding| finding.severity == Severity::Ok),
             "{findings:#?}"
         );
     }
@@ -397,8 +397,8 @@ mod tests {
         let findings = run_checks(&[fstab], &["/mnt/disk-3/tenfour"], 1 << 20);
         let finding = find_by_prefix(&findings, "the disk for /mnt/disk-3/tenfour is not mounted");
         assert_eq!(
-            (finding.verdict, &*finding.commands[0]),
-            (Severity::Stops, "mount /mnt/disk-3")
+            (finding.severity, &*finding.commands[0]),
+            (Severity::Fatal, "mount /mnt/disk-3")
         );
         let findings = run_checks(&[], &["/srv/tenfour"], 1 << 60);
         assert!(
@@ -411,7 +411,7 @@ mod tests {
         );
         let findings = run_checks(&[], &["/srv/tenfour"], 1 << 20);
         assert_eq!(
-            find_by_prefix(&findings, "/srv/tenfour is on the system disk").verdict,
+            find_by_prefix(&findings, "/srv/tenfour is on the system disk").severity,
             Severity::Warning
         );
     }
@@ -438,15 +438,15 @@ mod tests {
             ["mount -o remount,barrier /mnt/disk-2"]
         );
         assert_eq!(
-            find_by_prefix(&findings, "sda has 16384-byte sectors").verdict,
-            Severity::Stops
+            find_by_prefix(&findings, "sda has 16384-byte sectors").severity,
+            Severity::Fatal
         );
         assert_eq!(
-            find_by_prefix(&findings, "the partition of /mnt/disk-2").verdict,
+            find_by_prefix(&findings, "the partition of /mnt/disk-2").severity,
             Severity::Warning
         );
         assert_eq!(
-            find_by_prefix(&findings, "sda is a rotational disk").verdict,
+            find_by_prefix(&findings, "sda is a rotational disk").severity,
             Severity::Warning
         );
         assert!(

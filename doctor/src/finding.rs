@@ -7,21 +7,26 @@ use serde::Serialize;
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Fatal: the cluster will not work.
-    Stops,
+    #[serde(rename = "stops")]
+    Fatal,
     /// The cluster works, but is slower or less safe than it could be.
     Warning,
     /// The check could not be run.
-    Unseen,
+    #[serde(rename = "unseen")]
+    Unchecked,
     /// The check passed.
-    Well,
+    #[serde(rename = "well")]
+    Ok,
 }
 
 /// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
-    pub verdict: Severity,
+    #[serde(rename = "verdict")]
+    pub severity: Severity,
     /// One-word topic, such as `disks`.
-    pub about: &'static str,
+    #[serde(rename = "about")]
+    pub topic: &'static str,
     /// One-sentence description.
     pub text: String,
     /// Commands that fix the problem, to be run as root.
@@ -32,15 +37,15 @@ pub struct Finding {
 impl Finding {
     fn new(severity: Severity, topic: &'static str, text: impl Into<String>) -> Self {
         Self {
-            verdict: severity,
-            about: topic,
+            severity,
+            topic,
             text: text.into(),
             commands: Vec::new(),
         }
     }
 
     pub fn fatal(topic: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Severity::Stops, topic, text)
+        Self::new(Severity::Fatal, topic, text)
     }
 
     pub fn warning(topic: &'static str, text: impl Into<String>) -> Self {
@@ -48,17 +53,17 @@ impl Finding {
     }
 
     pub fn unchecked(topic: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Severity::Unseen, topic, text)
+        Self::new(Severity::Unchecked, topic, text)
     }
 
     pub fn ok(topic: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Severity::Well, topic, text)
+        Self::new(Severity::Ok, topic, text)
     }
 
     /// Turns a fatal finding into a warning. Used when the cluster has a fallback.
     pub fn downgrade_to_warning(self) -> Self {
         Self {
-            verdict: self.verdict.max(Severity::Warning),
+            severity: self.severity.max(Severity::Warning),
             ..self
         }
     }

@@ -90,7 +90,7 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         Some(peer) => pair::check(&root, &host_config, peer).await?,
         None => run_checks(&root, &host_config, dcb::query_traffic_classes),
     });
-    findings.sort_by_key(|finding| finding.verdict);
+    findings.sort_by_key(|finding| finding.severity);
     let text = match () {
         () if arguments.json => as_json(&findings),
         () if arguments.fix => format_fix_script(&findings),
@@ -100,11 +100,11 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
     let failing_severity = if arguments.strict {
         Severity::Warning
     } else {
-        Severity::Stops
+        Severity::Fatal
     };
     if findings
         .iter()
-        .any(|finding| finding.verdict <= failing_severity)
+        .any(|finding| finding.severity <= failing_severity)
     {
         Err(CheckFailed.into())
     } else {
@@ -169,24 +169,24 @@ fn run_checks(
 fn count_with_severity(findings: &[Finding], severity: Severity) -> usize {
     findings
         .iter()
-        .filter(|finding| finding.verdict == severity)
+        .filter(|finding| finding.severity == severity)
         .count()
 }
 
 fn format_text(findings: &[Finding]) -> String {
     let mut text = String::new();
     for Finding {
-        verdict: severity,
-        about: topic,
+        severity,
+        topic,
         text: description,
         commands,
     } in findings
     {
         let symbol = match severity {
-            Severity::Stops => '✘',
+            Severity::Fatal => '✘',
             Severity::Warning => '!',
-            Severity::Unseen => '?',
-            Severity::Well => '✔',
+            Severity::Unchecked => '?',
+            Severity::Ok => '✔',
         };
         text += &format!("{symbol} {topic:<13} {description}\n");
         for command in commands {
@@ -194,7 +194,7 @@ fn format_text(findings: &[Finding]) -> String {
         }
     }
     let [fatal_count, warning_count, unchecked_count] =
-        [Severity::Stops, Severity::Warning, Severity::Unseen]
+        [Severity::Fatal, Severity::Warning, Severity::Unchecked]
             .map(|severity| count_with_severity(findings, severity));
     let summary = match (fatal_count, warning_count) {
         (0, 0) => "no problems found".to_owned(),
@@ -208,7 +208,7 @@ fn format_text(findings: &[Finding]) -> String {
 fn format_fix_script(findings: &[Finding]) -> String {
     let problems = findings
         .iter()
-        .filter(|finding| finding.verdict <= Severity::Warning);
+        .filter(|finding| finding.severity <= Severity::Warning);
     let lines = problems.map(|finding| {
         let no_fix_note = if finding.commands.is_empty() {
             " (no command can fix this)"
@@ -218,7 +218,7 @@ fn format_fix_script(findings: &[Finding]) -> String {
         [
             vec![format!(
                 "# {}: {}{no_fix_note}",
-                finding.about, finding.text
+                finding.topic, finding.text
             )],
             finding.commands.clone(),
         ]
@@ -235,7 +235,7 @@ fn format_fix_script(findings: &[Finding]) -> String {
 
 fn as_json(findings: &[Finding]) -> String {
     let [fatal_count, warning_count, unchecked_count] =
-        [Severity::Stops, Severity::Warning, Severity::Unseen]
+        [Severity::Fatal, Severity::Warning, Severity::Unchecked]
             .map(|severity| count_with_severity(findings, severity));
     json!({ "stops": fatal_count, "warnings": warning_count, "unseen": unchecked_count, "findings": findings })
         .to_string()
@@ -295,7 +295,7 @@ mod tests {
             "no time synchronisation service is running",
         ] {
             assert!(
-                find_by_prefix(&findings, prefix).verdict <= Severity::Warning,
+                find_by_prefix(&findings, prefix).severity <= Severity::Warning,
                 "{prefix}"
             );
         }
@@ -304,11 +304,11 @@ mod tests {
                 &findings,
                 "10.0.0.4:9201, the node's listen address, is in use"
             )
-            .verdict,
-            Severity::Unseen
+            .severity,
+            Severity::Unchecked
         );
 
-        findings.sort_by_key(|finding| finding.verdict);
+        findings.sort_by_key(|finding| finding.severity);
         let text = format_text(&findings);
         assert!(
             text.starts_with('✘') && text.contains("    mount /mnt/disk-1\n"),
@@ -332,7 +332,7 @@ mod tests {
         let json: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
         assert_eq!(
             json["stops"],
-            count_with_severity(&findings, Severity::Stops)
+            count_with_severity(&findings, Severity::Fatal)
         );
         assert_eq!(json["findings"][0]["verdict"], "stops");
     }
@@ -343,13 +343,13 @@ mod tests {
         let parse_error = HostConfig::read(Some(&root.path("node.toml")), None)
             .err()
             .unwrap();
-        assert_eq!(config_error_finding(&parse_error).verdict, Severity::Stops);
+        assert_eq!(config_error_finding(&parse_error).severity, Severity::Fatal);
         let permission_error =
             anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
         assert_eq!(
             config_error_finding(&permission_error.context("cannot read /etc/tenfour/node.toml"))
-                .verdict,
-            Severity::Unseen
+                .severity,
+            Severity::Unchecked
         );
     }
 
@@ -361,8 +361,8 @@ mod tests {
             Err(io::ErrorKind::NotFound.into())
         });
         assert!(
-            count_with_severity(&findings, Severity::Unseen) >= 3
-                && count_with_severity(&findings, Severity::Stops) == 0,
+            count_with_severity(&findings, Severity::Unchecked) >= 3
+                && count_with_severity(&findings, Severity::Fatal) == 0,
             "{findings:#?}"
         );
         assert_eq!(format_fix_script(&[]), "# nothing to fix");
@@ -377,6 +377,6 @@ mod tests {
             &HostConfig::default(),
             dcb::query_traffic_classes,
         );
-        assert_eq!(find_by_prefix(&findings, "Linux ").about, "kernel");
+        assert_eq!(find_by_prefix(&findings, "Linux ").topic, "kernel");
     }
 }

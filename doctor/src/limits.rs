@@ -377,7 +377,7 @@ mod tests {
             1 << 30,
         );
         let memlock_finding = find_by_prefix(&findings, "an RDMA device locks");
-        assert_eq!(memlock_finding.verdict, Severity::Stops);
+        assert_eq!(memlock_finding.severity, Severity::Fatal);
         assert!(
             memlock_finding
                 .text
@@ -387,7 +387,7 @@ mod tests {
         );
         assert!(memlock_finding.commands[0].contains("memlock unlimited"));
         assert_eq!(
-            find_by_prefix(&findings, "the node is limited to 1024 open files").verdict,
+            find_by_prefix(&findings, "the node is limited to 1024 open files").severity,
             Severity::Warning
         );
         assert!(
@@ -395,8 +395,8 @@ mod tests {
                 .starts_with("echo advise > /sys")
         );
         assert_eq!(
-            find_by_prefix(&findings, "this host's processes are configured").verdict,
-            Severity::Well
+            find_by_prefix(&findings, "this host's processes are configured").severity,
+            Severity::Ok
         );
     }
 
@@ -410,7 +410,7 @@ mod tests {
         assert!(
             findings
                 .iter()
-                .all(|finding| finding.verdict == Severity::Well),
+                .all(|finding| finding.severity == Severity::Ok),
             "{findings:#?}"
         );
         let lower_limit_file = (
@@ -451,8 +451,8 @@ mod tests {
         let ipc_lock_status = ("proc/7/status", "CapEff:\t0000000000004000\n");
         let findings = run_checks(&[&process_files[..], &[ipc_lock_status]].concat(), 1 << 30);
         assert_eq!(
-            find_by_prefix(&findings, "an RDMA device locks").verdict,
-            Severity::Well
+            find_by_prefix(&findings, "an RDMA device locks").severity,
+            Severity::Ok
         );
     }
 
@@ -463,15 +463,15 @@ mod tests {
                 &run_checks(&[], 5 << 30),
                 "this host's processes are configured"
             )
-            .verdict,
-            Severity::Stops
+            .severity,
+            Severity::Fatal
         );
         assert_eq!(
             find_by_prefix(
                 &run_checks(&[], 7 << 29),
                 "this host's processes are configured"
             )
-            .verdict,
+            .severity,
             Severity::Warning
         );
         assert_eq!(

@@ -325,7 +325,7 @@ mod tests {
     fn healthy_card_passes() {
         let findings = run_checks(&[], &HostConfig::default());
         let is_ok = |finding: &Finding| {
-            finding.verdict == Severity::Well || finding.text.contains("built without")
+            finding.severity == Severity::Ok || finding.text.contains("built without")
         };
         assert!(
             findings.len() > 2 && findings.iter().all(is_ok),
@@ -356,15 +356,15 @@ mod tests {
         );
         let mtu_finding = find_by_prefix(&findings, "eth1 has an MTU of 1500");
         assert_eq!(
-            (mtu_finding.verdict, &mtu_finding.commands[..]),
+            (mtu_finding.severity, &mtu_finding.commands[..]),
             (
                 Severity::Warning,
                 &["ip link set dev eth1 mtu 9000".to_owned()][..]
             )
         );
         assert_eq!(
-            find_by_prefix(&findings, "mlx5_0 (eth1) has no IP address").verdict,
-            Severity::Stops
+            find_by_prefix(&findings, "mlx5_0 (eth1) has no IP address").severity,
+            Severity::Fatal
         );
         assert!(
             find_by_prefix(&findings, "the card of mlx5_0")
@@ -386,13 +386,13 @@ mod tests {
         ]
         .concat();
         for (host_config, severity) in [
-            (rdma_required_config, Severity::Stops),
+            (rdma_required_config, Severity::Fatal),
             (HostConfig::default(), Severity::Warning),
         ] {
             let findings = run_checks(&port_down_files, &host_config);
             let finding = find_by_prefix(&findings, "mlx5_0 (eth1) is not active");
             assert_eq!(
-                (finding.verdict, &*finding.commands[0]),
+                (finding.severity, &*finding.commands[0]),
                 (severity, "ip link set dev eth1 up")
             );
         }
@@ -402,16 +402,16 @@ mod tests {
     fn missing_device_is_fatal_only_if_required() {
         let (_dir, root) = fake_host(&[]);
         assert_eq!(
-            check(&root, &[], &HostConfig::default())[0].verdict,
-            Severity::Unseen
+            check(&root, &[], &HostConfig::default())[0].severity,
+            Severity::Unchecked
         );
         let rdma_required_config = HostConfig {
             needs_rdma: true,
             ..HostConfig::default()
         };
         assert_eq!(
-            check(&root, &[], &rdma_required_config)[0].verdict,
-            Severity::Stops
+            check(&root, &[], &rdma_required_config)[0].severity,
+            Severity::Fatal
         );
         let card_dir = "sys/bus/pci/devices/0000:3b:00.0";
         let (_dir, root) = fake_host(&[
@@ -420,8 +420,8 @@ mod tests {
         ]);
         let finding = &check(&root, &[], &rdma_required_config)[0];
         assert_eq!(
-            (finding.verdict, &*finding.commands[0]),
-            (Severity::Stops, "modprobe mlx5_ib")
+            (finding.severity, &*finding.commands[0]),
+            (Severity::Fatal, "modprobe mlx5_ib")
         );
     }
 

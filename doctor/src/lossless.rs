@@ -259,7 +259,7 @@ mod tests {
             findings.len() > 3
                 && findings
                     .iter()
-                    .all(|finding| finding.verdict == Severity::Well),
+                    .all(|finding| finding.severity == Severity::Ok),
             "{findings:#?}"
         );
     }
@@ -328,7 +328,7 @@ mod tests {
                 &run_checks(&[], &custom_priority_classes),
                 "eth1 has PFC disabled for priority 5"
             )
-            .verdict,
+            .severity,
             Severity::Warning
         );
         let default_priority_classes = TrafficClasses {
@@ -352,8 +352,8 @@ mod tests {
                 &unsupported_findings,
                 "cannot read the PFC and trust mode of eth1"
             )
-            .verdict,
-            Severity::Unseen
+            .severity,
+            Severity::Unchecked
         );
     }
 }

@@ -190,7 +190,7 @@ mod tests {
         assert!(
             run_checks(&[], 0)
                 .iter()
-                .all(|finding| finding.verdict == Severity::Well)
+                .all(|finding| finding.severity == Severity::Ok)
         );
         let findings = run_checks(
             &[(
@@ -200,7 +200,7 @@ mod tests {
             0,
         );
         let finding = find_by_prefix(&findings, "the IOMMU translates");
-        assert!(finding.verdict == Severity::Warning && finding.commands[0].contains("iommu=pt"));
+        assert!(finding.severity == Severity::Warning && finding.commands[0].contains("iommu=pt"));
     }
 
     #[test]
@@ -224,7 +224,7 @@ mod tests {
         assert!(
             findings
                 .iter()
-                .all(|finding| finding.verdict == Severity::Well),
+                .all(|finding| finding.severity == Severity::Ok),
             "{findings:#?}"
         );
     }

@@ -239,8 +239,8 @@ mod tests {
             nginx_finding.text
         );
         assert_eq!(
-            (nginx_finding.verdict, &*nginx_finding.commands[0]),
-            (Severity::Stops, "systemctl disable --now nginx.service")
+            (nginx_finding.severity, &*nginx_finding.commands[0]),
+            (Severity::Fatal, "systemctl disable --now nginx.service")
         );
         let node_finding = run_check("meta", "10.0.0.4:9201");
         assert!(
@@ -263,7 +263,7 @@ mod tests {
         );
         let non_local_finding = run_check("meta", "10.0.0.5:9101");
         assert!(
-            non_local_finding.verdict == Severity::Stops
+            non_local_finding.severity == Severity::Fatal
                 && non_local_finding
                     .text
                     .contains("not an address of this host")

@@ -173,7 +173,7 @@ impl Requirements for MetaFile {
     fn to_role(&self) -> Role {
         Role {
             endpoints: vec![ListenEndpoint::tcp(&self.listen)],
-            disks: vec![disk(&self.folder, None)],
+            disks: vec![disk(&self.dir, None)],
             file_descriptor_count: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS)
                 as u64,
             ..Role::default()
@@ -196,7 +196,7 @@ impl Requirements for NodeFile {
             ..RepairConfig::default()
         };
         let memory_bytes =
-            self.staging.0 + repair_config.memory_bytes_for_disks(self.targets.len()) as u64;
+            self.staging.0 + repair_config.memory_bytes_for_disks(self.disks.len()) as u64;
         Role {
             endpoints: self
                 .listen
@@ -204,13 +204,13 @@ impl Requirements for NodeFile {
                 .filter_map(|text| ListenEndpoint::parse_fabric_endpoint(text, &self.fabric))
                 .collect(),
             disks: self
-                .targets
+                .disks
                 .iter()
-                .map(|section| disk(&section.folder, section.capacity.map(|capacity| capacity.0)))
+                .map(|section| disk(&section.dir, section.capacity.map(|capacity| capacity.0)))
                 .collect(),
             memory_bytes,
             registered_bytes: memory_bytes,
-            file_descriptor_count: (self.targets.len() * DESCRIPTORS_PER_DISK
+            file_descriptor_count: (self.disks.len() * DESCRIPTORS_PER_DISK
                 + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }

@@ -178,7 +178,7 @@ mod tests {
             findings.len() == 4
                 && findings
                     .iter()
-                    .all(|finding| finding.verdict == Severity::Well),
+                    .all(|finding| finding.severity == Severity::Ok),
             "{findings:#?}"
         );
     }
@@ -212,7 +212,7 @@ mod tests {
                 .starts_with("echo tsc > /sys")
         );
         assert_eq!(
-            find_by_prefix(&findings, "systemd-timesyncd is running").verdict,
+            find_by_prefix(&findings, "systemd-timesyncd is running").severity,
             Severity::Warning
         );
         let old_kernel_findings = run_checks(&[
@@ -220,7 +220,7 @@ mod tests {
             ("proc/2/comm", "kthreadd"),
         ]);
         assert_eq!(
-            find_by_prefix(&old_kernel_findings, "Linux 4.19 does not support").verdict,
+            find_by_prefix(&old_kernel_findings, "Linux 4.19 does not support").severity,
             Severity::Warning
         );
         assert_eq!(
@@ -228,8 +228,8 @@ mod tests {
             ["apt-get install -y chrony"]
         );
         assert_eq!(
-            find_by_prefix(&run_checks(&[]), "cannot check whether").verdict,
-            Severity::Unseen
+            find_by_prefix(&run_checks(&[]), "cannot check whether").severity,
+            Severity::Unchecked
         );
     }
 
@@ -244,8 +244,8 @@ mod tests {
             ])
         };
         assert_eq!(
-            find_by_prefix(&check_with_group("998"), "io_uring is available").verdict,
-            Severity::Well
+            find_by_prefix(&check_with_group("998"), "io_uring is available").severity,
+            Severity::Ok
         );
         assert!(
             find_by_prefix(&check_with_group("-1"), "nodes read sequentially").commands[0]

@@ -173,7 +173,7 @@ pub enum StartError {
     Events(#[from] EventsConfigError),
     /// The key service configuration is invalid.
     #[error(transparent)]
-    Keys(#[from] ServiceConfigError),
+    KeyServiceConfig(#[from] ServiceConfigError),
     #[error("metadata service error: {0}")]
     Metadata(#[from] MetadataError),
 }

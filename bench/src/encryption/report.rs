@@ -23,7 +23,8 @@ pub(super) struct Report {
 #[derive(Serialize)]
 struct ReportRow {
     operation: &'static str,
-    over: String,
+    #[serde(rename = "over")]
+    transport: String,
     plain_mb_per_s: f64,
     encrypted_mb_per_s: f64,
     plain_ms: f64,
@@ -123,7 +124,7 @@ impl ReportRow {
         let openssl_ms = || Some(openssl_rates?.iter().map(|rate| object_bytes / rate * 1e3));
         Self {
             operation: row.operation.name(),
-            over: row.transport.clone(),
+            transport: row.transport.clone(),
             plain_mb_per_s: median_of(0, &mb_per_s),
             encrypted_mb_per_s: median_of(1, &mb_per_s),
             plain_ms: median_of(0, &cpu_ms),
@@ -141,7 +142,7 @@ impl ReportRow {
         let format_ms = |ms: f64| format!("{ms:.decimals$}");
         vec![
             self.operation.to_owned(),
-            self.over.clone(),
+            self.transport.clone(),
             format!("{:.0}", self.plain_mb_per_s),
             format_ms(self.plain_ms),
             format!("{:.0}", self.encrypted_mb_per_s),

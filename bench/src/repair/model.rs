@@ -44,8 +44,8 @@ pub(crate) struct ModelArguments {
     disk_reads: ByteSize,
     /// Rate at which a disk stores shards, in bytes per second. Use half its write throughput,
     /// since space is zeroed before use.
-    #[arg(long, value_name = "SIZE", default_value = "90MiB")]
-    disk_stores: ByteSize,
+    #[arg(long = "disk-stores", value_name = "SIZE", default_value = "90MiB")]
+    disk_write_rate: ByteSize,
     /// Bandwidth of a node's link in each direction, in bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "2.8GiB")]
     link: ByteSize,
@@ -211,7 +211,7 @@ impl ModelArguments {
         let helper_cores = peak_load.helper_nodes as f64 * f64::from(self.cores.max(1));
         RebuildHoursByResource {
             disk_reads: hours_for(peak_load.disk_read_fraction, self.disk_reads),
-            disk_writes: hours_for(peak_load.disk_write_fraction, self.disk_stores),
+            disk_writes: hours_for(peak_load.disk_write_fraction, self.disk_write_rate),
             network: hours_for(peak_load.link_fraction, self.link),
             cpu: lost_bytes / f64::from(1 << 30) * self.cpu / helper_cores.max(1.0) / 3600.0,
         }

@@ -51,19 +51,21 @@ impl GrowthLimit {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct Measurement {
     /// Row label, including the unit.
-    what: String,
+    #[serde(rename = "what")]
+    label: String,
     growth: GrowthLimit,
     value: f64,
-    least: f64,
+    #[serde(rename = "least")]
+    floor: f64,
 }
 
 impl Measurement {
     pub(super) fn new(label: impl Into<String>, growth_limit: GrowthLimit, value: f64) -> Self {
         Self {
-            what: label.into(),
+            label: label.into(),
             growth: growth_limit,
             value,
-            least: 0.0,
+            floor: 0.0,
         }
     }
 
@@ -71,10 +73,7 @@ impl Measurement {
     /// of a few microseconds reflect CPU cache locality in a small cluster, and not the amount of
     /// work.
     pub(super) fn with_floor(self, floor: f64) -> Self {
-        Self {
-            least: floor,
-            ..self
-        }
+        Self { floor, ..self }
     }
 }
 
@@ -138,10 +137,10 @@ impl ScalingTable {
                 .map(|metrics| metrics.get(index).map_or(f64::NAN, |other| other.value));
             let values = [measurement.value, second_value, third_value];
             Row {
-                label: measurement.what,
+                label: measurement.label,
                 growth_limit: measurement.growth,
                 values,
-                floor: measurement.least,
+                floor: measurement.floor,
             }
         };
         Self {

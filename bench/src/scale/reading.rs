@@ -40,8 +40,8 @@ const ROW_READ_FLOOR_US: f64 = 20.0;
 #[derive(clap::Args, Clone, Debug)]
 pub struct ReaderArguments {
     /// Directory of the metadata group.
-    #[arg(long, value_name = "DIR")]
-    folder: PathBuf,
+    #[arg(long = "folder", value_name = "DIR")]
+    dir: PathBuf,
     /// Number of objects in the group.
     #[arg(long, value_name = "COUNT")]
     objects: u64,
@@ -51,7 +51,7 @@ pub struct ReaderArguments {
 pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
     println!(
         "{}",
-        serde_json::to_string(&measure(&arguments.folder, arguments.objects)?)?
+        serde_json::to_string(&measure(&arguments.dir, arguments.objects)?)?
     );
     Ok(())
 }

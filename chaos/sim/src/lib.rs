@@ -88,7 +88,7 @@ struct Arguments {
     #[arg(long, hide = true)]
     world: bool,
     #[command(subcommand)]
-    other: Option<SimCommand>,
+    subcommand: Option<SimCommand>,
 }
 
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -117,7 +117,7 @@ fn parse_faults(fault_list: &str) -> Result<(String, FaultSpec), String> {
 /// Entry point of `tenfour-sim`.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let outcome = match &arguments.other {
+    let outcome = match &arguments.subcommand {
         _ if arguments.world => world::run_in_process(&arguments),
         Some(SimCommand::Bugs(bugs_arguments)) => bugs::search_for_bugs(bugs_arguments),
         None => run_seeds(&arguments),

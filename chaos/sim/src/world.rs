@@ -13,7 +13,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use tenfour_chaos::load::history::{Outcome as Saw, Record};
+use tenfour_chaos::load::history::{Outcome as OperationOutcome, Record};
 use tenfour_types::bugs::ENV_VAR;
 
 /// Prefix of the output line with the hash of the simulation's steps, which is used to check
@@ -169,7 +169,7 @@ fn format_summary(
     let unknown_count = result
         .history
         .iter()
-        .filter(|record| matches!(record.outcome, Saw::Unknown(_)))
+        .filter(|record| matches!(record.outcome, OperationOutcome::Unknown(_)))
         .count();
     let mut text = format!(
         "seed {seed}: {} operations, {unknown_count} with unknown outcome, {} faults, {:.1} s, {}\n",

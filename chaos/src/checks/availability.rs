@@ -88,7 +88,7 @@ pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
 
 /// Whether the request overlaps one of these faults or its recovery period.
 fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>) -> bool {
-    faults.filter(|fault| fault.happened).any(|fault| {
+    faults.filter(|fault| fault.was_injected).any(|fault| {
         let grace_us = match fault.kind {
             FaultKind::StopGateway => DOUBLE_RESTART_GRACE_US,
             kind if kind.causes_outage() => FULL_RESTART_GRACE_US,
@@ -225,7 +225,7 @@ mod tests {
             at: 1_000_000,
             until: 1_000_000,
             note: String::new(),
-            happened: true,
+            was_injected: true,
         };
         let is_violation = |endpoint, start_us, fault| {
             check(&[failed_record(endpoint, start_us)], &[fault]).is_some()

@@ -56,7 +56,8 @@ pub struct InjectedFault {
     /// Details of the fault, or the reason why it was not injected.
     pub note: String,
     /// Whether the fault was actually injected.
-    pub happened: bool,
+    #[serde(rename = "happened")]
+    pub was_injected: bool,
 }
 
 /// The action that ends a fault with a duration.
@@ -142,7 +143,7 @@ pub async fn inject_faults(
                     at: start_us,
                     until: journal.now_us(),
                     note,
-                    happened: was_injected,
+                    was_injected,
                 }
             }
         });

@@ -182,7 +182,7 @@ async fn kill_leader(
         at: now_us,
         until: now_us,
         note: String::new(),
-        happened: true,
+        was_injected: true,
     })
 }
 
@@ -211,7 +211,7 @@ mod tests {
             at: 0,
             until: 0,
             note,
-            happened: true,
+            was_injected: true,
         });
         assert!(!progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[2])));
         assert!(

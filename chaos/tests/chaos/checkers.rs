@@ -1215,7 +1215,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
         at: 0,
         until: 0,
         note: String::new(),
-        happened: true,
+        was_injected: true,
     };
     assert_eq!(
         violation_count(

@@ -42,8 +42,8 @@ pub enum ConfigCommand {
 #[derive(clap::Args, Clone, Debug)]
 pub struct NewArguments {
     /// Directory to create the files in.
-    #[arg(value_name = "DIR", default_value = ".")]
-    folder: PathBuf,
+    #[arg(id = "folder", value_name = "DIR", default_value = ".")]
+    dir: PathBuf,
     /// Host names as printed by `hostname`, or IP addresses: a,b,c or 'storage-{1...14}.lan'. May be
     /// repeated. Each host runs a node.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
@@ -114,7 +114,7 @@ pub fn run(command: ConfigCommand) -> Result<()> {
 
 fn create(arguments: &NewArguments) -> Result<()> {
     let NewArguments {
-        folder: dir,
+        dir,
         hosts,
         disks,
         capacity,
@@ -576,7 +576,7 @@ mod tests {
     fn generated_config_is_valid_and_lists_processes() {
         let dir = tempfile::tempdir().unwrap();
         let arguments = NewArguments {
-            folder: dir.path().to_owned(),
+            dir: dir.path().to_owned(),
             hosts: vec!["storage-{1...4}.lan".into(), "storage-5.lan".into()],
             disks: vec!["/mnt/disk-{1...2}/tenfour".into()],
             capacity: Some("18TB".into()),
@@ -605,7 +605,7 @@ mod tests {
         );
         let node_config: NodeFile = config::read_process_config(&file, Some("storage-5")).unwrap();
         assert_eq!(
-            (node_config.targets[1].id, node_config.targets[1].capacity),
+            (node_config.disks[1].id, node_config.disks[1].capacity),
             (5002, Some(ByteSize(18_000_000_000_000)))
         );
         assert!(

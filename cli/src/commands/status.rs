@@ -36,8 +36,8 @@ use tenfour_types::{DiskId, NodeId};
 pub struct StatusArguments {
     /// For monitoring: print one line saying whether N more nodes and one metadata replica may be
     /// lost. Exits with status 1 if not.
-    #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
-    check: Option<usize>,
+    #[arg(id = "check", long = "check", value_name = "N", conflicts_with_all = ["watch", "verbose"])]
+    check_nodes: Option<usize>,
     /// Like --check, but for N more disks. If this option is used alone or with `--check 0`, having
     /// fewer than three metadata replicas does not fail the check.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
@@ -53,8 +53,8 @@ pub struct StatusArguments {
 impl StatusArguments {
     /// Returns what `--check` and `--check-disks` require, if either is given.
     pub(super) fn required_tolerance(&self) -> Option<check::RequiredTolerance> {
-        let (nodes, disks) = (self.check.unwrap_or(0), self.check_disks);
-        self.check
+        let (nodes, disks) = (self.check_nodes.unwrap_or(0), self.check_disks);
+        self.check_nodes
             .or(disks)
             .map(|_| check::RequiredTolerance { nodes, disks })
     }

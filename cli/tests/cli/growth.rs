@@ -290,11 +290,8 @@ fn metadata_replica_moves_to_another_machine() {
 
     let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
         .expect("failed to read the replica's configuration file");
-    (
-        replica_config.id,
-        replica_config.listen,
-        replica_config.folder,
-    ) = (9, listen_address.into(), temp_dir.path().join("meta-9"));
+    (replica_config.id, replica_config.listen, replica_config.dir) =
+        (9, listen_address.into(), temp_dir.path().join("meta-9"));
     replica_config
         .peers
         .insert("9".to_owned(), listen_address.into());

@@ -256,7 +256,7 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
         .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
-    node_config.targets = vec![
+    node_config.disks = vec![
         disk_section(21, &mounted_dir, 128 << 20),
         disk_section(22, &unmounted_dir, 1 << 60),
     ];
@@ -303,7 +303,7 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     stop_node(start_node(&node_config, READY_LINE).0);
 
     let new_disk_dir = temp_dir.path().join("disk-31");
-    (node_config.targets, node_config.listen) = (
+    (node_config.disks, node_config.listen) = (
         vec![disk_section(31, &new_disk_dir, 128 << 20)],
         original_addresses,
     );
@@ -328,7 +328,7 @@ fn disk_section(id: u32, dir: &Path, capacity: u64) -> DiskSection {
     DiskSection {
         id,
         automatic_id: false,
-        folder: dir,
+        dir,
         capacity: Some(capacity),
         replace_lost: false,
     }
@@ -351,7 +351,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
         .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
-    node_config.targets = vec![
+    node_config.disks = vec![
         disk_section(21, &fast_disk_dir, 128 << 20),
         disk_section(22, &slow_disk_dir, 128 << 20),
     ];

@@ -133,11 +133,8 @@ fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Chi
     let listen_address = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
     let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
         .expect("failed to read the replica's configuration file");
-    (
-        replica_config.id,
-        replica_config.listen,
-        replica_config.folder,
-    ) = (9, listen_address.into(), test_dir.path().join("meta-9"));
+    (replica_config.id, replica_config.listen, replica_config.dir) =
+        (9, listen_address.into(), test_dir.path().join("meta-9"));
     replica_config
         .peers
         .insert("9".to_owned(), listen_address.into());

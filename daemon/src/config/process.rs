@@ -31,7 +31,7 @@ pub struct NodeFile {
     pub listen: Vec<String>,
     /// The node's disks, one `[[target]]` section each.
     #[serde(rename = "target")]
-    pub targets: Vec<DiskSection>,
+    pub disks: Vec<DiskSection>,
     /// Registered memory for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
@@ -85,7 +85,8 @@ pub struct DiskSection {
     #[serde(default, skip_serializing_if = "is_default")]
     pub automatic_id: bool,
     /// The data directory, on a dedicated file system in production.
-    pub folder: PathBuf,
+    #[serde(rename = "folder")]
+    pub dir: PathBuf,
     /// Maximum space to use; by default, the size of the file system.
     #[serde(
         default,
@@ -109,7 +110,7 @@ impl DiskSection {
     /// Returns the configured capacity, or else the size of the directory's file system.
     pub fn capacity_bytes(&self) -> u64 {
         let filesystem_bytes = || {
-            let dir = std::path::absolute(&self.folder).ok()?;
+            let dir = std::path::absolute(&self.dir).ok()?;
             dir.ancestors()
                 .find_map(|ancestor| filesystem_size_bytes(ancestor).ok())
         };
@@ -155,7 +156,8 @@ pub struct MetaFile {
     /// Addresses of all replicas by id, including this one.
     pub peers: BTreeMap<String, HostPort>,
     /// The data directory.
-    pub folder: PathBuf,
+    #[serde(rename = "folder")]
+    pub dir: PathBuf,
     /// Number of metadata groups that hold objects, in addition to the cluster configuration group
     /// (group 0).
     #[serde(default = "defaults::index_groups")]

@@ -43,7 +43,8 @@ pub struct JoinBundle {
     pub file: String,
     /// The directory of `cluster.toml` on the replica's host. Paths in `file` that start with it
     /// must be adjusted on the joining machine.
-    pub folder: PathBuf,
+    #[serde(rename = "folder")]
+    pub config_dir: PathBuf,
     /// Contents of the cluster key file.
     pub cluster_key: String,
     /// Contents of the master key file, if the machine is to run a gateway and the replica's host
@@ -108,7 +109,7 @@ fn build_bundle(
     let key_file = &meta_file.cluster.key_file;
     let bundle = JoinBundle {
         file: config_text,
-        folder: std::path::absolute(parent_dir(config_path)).with_path(config_path)?,
+        config_dir: std::path::absolute(parent_dir(config_path)).with_path(config_path)?,
         cluster_key: fs::read_to_string(key_file).with_path(key_file)?,
         // A missing master key file is not an error, because operators may choose not to store the
         // key on the replicas' hosts.
@@ -166,7 +167,7 @@ mod tests {
             (9, 4, false)
         );
         assert_eq!(
-            (replica.folder, replica.cluster.metadata.len()),
+            (replica.dir, replica.cluster.metadata.len()),
             (PathBuf::from("/meta"), 2)
         );
     }

@@ -83,7 +83,7 @@ pub(super) fn assign_ids(
     assignments
         .map(|(id, (section, contents))| {
             id.or_else(|| choose_id(*contents)).with_context(|| {
-                let dir = section.folder.display();
+                let dir = section.dir.display();
                 format!("no disk id is free for {dir}: give its [[target]] an unused `id`")
             })
         })

@@ -42,7 +42,7 @@ impl ConfiguredDisk<'_> {
     pub fn to_disk_config(&self, map: &ClusterMap) -> DiskConfig {
         DiskConfig {
             id: self.id,
-            dir: self.section.folder.clone(),
+            dir: self.section.dir.clone(),
             capacity_bytes: self.capacity_bytes,
             may_create: !map.disks.contains_key(&self.id),
         }
@@ -56,7 +56,7 @@ impl ConfiguredDisk<'_> {
     /// Whether the directory's contents were lost, and a restart would create a replacement disk in
     /// it.
     pub fn needs_replacement(&self) -> bool {
-        let dir = &self.section.folder;
+        let dir = &self.section.dir;
         let is_obstructed = || self.is_blocked_by_leftovers && has_leftovers(dir).unwrap_or(true);
         self.section.replace_lost
             && matches!(read_superblock_in(dir), Ok(None))
@@ -72,18 +72,18 @@ pub async fn resolve_configured_disks<'a>(
     map: &ClusterMap,
     metadata: &Metadata,
 ) -> Result<Vec<ConfiguredDisk<'a>>> {
-    if file.targets.is_empty() {
+    if file.disks.is_empty() {
         bail!("the node's configuration lists no disks: add a [[target]] section");
     }
-    let (mut disks, mut unmounted_error) = (Vec::with_capacity(file.targets.len()), None);
+    let (mut disks, mut unmounted_error) = (Vec::with_capacity(file.disks.len()), None);
     let cluster = file.cluster.cluster_id()?;
     let dirs: Vec<_> = file
-        .targets
+        .disks
         .iter()
         .map(|section| (section, inspect(section, cluster, NodeId(file.id))))
         .collect();
     for (section, id) in file
-        .targets
+        .disks
         .iter()
         .zip(assign_ids(NodeId(file.id), &dirs, map)?)
     {
@@ -105,7 +105,7 @@ pub async fn resolve_configured_disks<'a>(
 
 /// Reads a directory, if the id of its disk depends on the contents.
 fn inspect(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirContents {
-    let dir = &section.folder;
+    let dir = &section.dir;
     if !section.has_automatic_id() {
         return DirContents::Unknown;
     }
@@ -128,7 +128,7 @@ fn inspect(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirConten
 /// another file system, so the default is the size with which it last registered.
 fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
     match map.disks.get(&id) {
-        Some(disk) if section.capacity.is_none() && !section.folder.join(SUPERBLOCK).exists() => {
+        Some(disk) if section.capacity.is_none() && !section.dir.join(SUPERBLOCK).exists() => {
             u64::from(disk.weight) << 30
         }
         _ => section.capacity_bytes(),
@@ -137,11 +137,11 @@ fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
 
 /// Fails if a new disk appears not to be mounted.
 pub(super) fn check_new_disk(section: &DiskSection) -> Result<()> {
-    if !section.folder.join(SUPERBLOCK).exists() {
-        require_mounted(&section.folder)?;
+    if !section.dir.join(SUPERBLOCK).exists() {
+        require_mounted(&section.dir)?;
     }
     match section.capacity {
-        Some(capacity) if !section.replace_lost => check_capacity(&section.folder, capacity),
+        Some(capacity) if !section.replace_lost => check_capacity(&section.dir, capacity),
         _ => Ok(()),
     }
 }
@@ -186,8 +186,8 @@ async fn resolve_disk<'a>(
     if !section.replace_lost {
         return Ok(disk_with_id(configured_id));
     }
-    let dir = section.folder.display();
-    match read_superblock_in(&section.folder) {
+    let dir = section.dir.display();
+    match read_superblock_in(&section.dir) {
         Ok(Some(superblock))
             if superblock.cluster == file.cluster.cluster_id()? && superblock.node == node =>
         {
@@ -195,8 +195,7 @@ async fn resolve_disk<'a>(
         }
         // Replace the disk only if it is mounted; otherwise wait for the mount.
         Ok(None)
-            if map.disks.contains_key(&configured_id)
-                && require_mounted(&section.folder).is_ok() => {}
+            if map.disks.contains_key(&configured_id) && require_mounted(&section.dir).is_ok() => {}
         // Keep the configured id. If the directory has a problem, opening the disk reports it.
         _ => return Ok(disk_with_id(configured_id)),
     }
@@ -209,7 +208,7 @@ async fn resolve_disk<'a>(
         .await
         .context("failed to allocate a disk id for the disk that replaces a lost one")?
     {
-        Ok(ClusterSuccess::Disk(id)) => match move_leftovers_aside(&section.folder) {
+        Ok(ClusterSuccess::Disk(id)) => match move_leftovers_aside(&section.dir) {
             Ok(()) => {
                 tracing::warn!(
                     configured = %configured_id,

@@ -28,8 +28,7 @@ const DESCRIPTORS_PER_GROUP: usize = 950;
 /// Returns the number of file descriptors that a replica needs for its metadata groups: the initial
 /// groups, those created by splits, and one more for a future split.
 pub fn required_descriptors(file: &MetaFile) -> usize {
-    let group_count =
-        count_object_metadata_groups(&file.folder).max(usize::from(file.index_groups));
+    let group_count = count_object_metadata_groups(&file.dir).max(usize::from(file.index_groups));
     (group_count + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
 }
 
@@ -53,11 +52,11 @@ async fn run_replica(
     logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.apply_to_process();
     raise_descriptor_limit(required_descriptors(&file));
-    if is_vacant(&file.folder).unwrap_or(false) {
-        require_mounted(&file.folder)?;
+    if is_vacant(&file.dir).unwrap_or(false) {
+        require_mounted(&file.dir)?;
     }
-    if let Err(error) = create_private(&file.folder) {
-        let dir = file.folder.display();
+    if let Err(error) = create_private(&file.dir) {
+        let dir = file.dir.display();
         tracing::warn!(
             directory = %dir,
             %error,
@@ -65,7 +64,7 @@ async fn run_replica(
              secret keys in it"
         );
     }
-    let markers = bootstrap_markers(&path, &file.folder);
+    let markers = bootstrap_markers(&path, &file.dir);
     let mut config = server_config(&file, may_bootstrap(&path, &file))?;
     config.bootstrap_markers = markers.into();
     config.discovered_peers = config::load_known_replicas(&path, &file.cluster.id);
@@ -117,7 +116,7 @@ pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
 /// Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may stay
 /// set.
 pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
-    let markers = bootstrap_markers(config_path, &file.folder);
+    let markers = bootstrap_markers(config_path, &file.dir);
     file.bootstrap && !markers.iter().any(|marker| marker.exists())
 }
 
@@ -174,7 +173,7 @@ pub(super) fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<Meta
             cluster_key,
             peers,
             listen_address,
-            file.folder.clone(),
+            file.dir.clone(),
         )
     })
 }
@@ -219,9 +218,9 @@ mod tests {
             "expected descriptors for two groups, plus one for a future split"
         );
         for group in 1..=7 {
-            std::fs::create_dir_all(file.folder.join(format!("group-{group}"))).unwrap();
+            std::fs::create_dir_all(file.dir.join(format!("group-{group}"))).unwrap();
         }
-        std::fs::create_dir(file.folder.join("log")).unwrap();
+        std::fs::create_dir(file.dir.join("log")).unwrap();
         assert_eq!(required_descriptors(&file), 8 * DESCRIPTORS_PER_GROUP);
         let max_groups_file = MetaFile {
             index_groups: INDEX_GROUPS_MAX,

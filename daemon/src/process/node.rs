@@ -65,7 +65,7 @@ async fn run_node(
     logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&config_path);
     file.cluster.apply_to_process();
-    raise_descriptor_limit(file.targets.len() * DESCRIPTORS_PER_DISK);
+    raise_descriptor_limit(file.disks.len() * DESCRIPTORS_PER_DISK);
     let id = NodeId(file.id);
     let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
     let connect = async || {
@@ -261,7 +261,7 @@ async fn start<'a>(
 /// Whether the error means that all disks are missing, and the node should wait for them to be
 /// mounted.
 fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
-    error.is_missing() && !file.targets.iter().any(|section| section.replace_lost)
+    error.is_missing() && !file.disks.iter().any(|section| section.replace_lost)
 }
 
 /// Sends heartbeats, starting after `initial_delay`, until `work` completes. Opening large disks
@@ -475,7 +475,7 @@ async fn heartbeat_loop(
             .iter()
             .find(|disk| lost_disks.contains(&disk.id) && disk.needs_replacement());
         if let Some(disk) = disk_to_replace {
-            let dir = disk.section.folder.display();
+            let dir = disk.section.dir.display();
             bail!(
                 "the directory {dir} of disk {} is missing; exiting so that a restart initialises it as \
                  a new disk",

@@ -206,7 +206,7 @@ mod tests {
             let section = DiskSection {
                 id: 1,
                 automatic_id: false,
-                folder: dir,
+                dir,
                 capacity: Some(capacity),
                 replace_lost,
             };

@@ -99,8 +99,8 @@ impl Validate for MetaFile {
 
     fn validate_host(&self, path: &Path) -> Result<()> {
         meta::server_config(self, meta::may_bootstrap(path, self))?;
-        if tenfour_metadata::restore::is_vacant(&self.folder).unwrap_or(false) {
-            crate::mounts::require_mounted(&self.folder)?;
+        if tenfour_metadata::restore::is_vacant(&self.dir).unwrap_or(false) {
+            crate::mounts::require_mounted(&self.dir)?;
         }
         require_local(&self.tcp_listeners())
     }
@@ -135,13 +135,13 @@ impl Validate for NodeFile {
         if self.repair_memory.0 > 0 {
             require_at_least("repair_memory", self.repair_memory, REPAIR_BYTES_MIN)?;
         }
-        ensure!(!self.targets.is_empty(), "the node has no disks");
+        ensure!(!self.disks.is_empty(), "the node has no disks");
         let (mut dirs, mut ids) = (BTreeSet::new(), BTreeSet::new());
-        for disk in &self.targets {
+        for disk in &self.disks {
             ensure!(
-                dirs.insert(&disk.folder),
+                dirs.insert(&disk.dir),
                 "the disk {} is listed twice",
-                disk.folder.display()
+                disk.dir.display()
             );
             ensure!(
                 disk.has_automatic_id() || ids.insert(disk.id),
@@ -158,7 +158,7 @@ impl Validate for NodeFile {
     fn validate_host(&self, _: &Path) -> Result<()> {
         self.cluster.cluster_key()?;
         node::listen_endpoints(self)?;
-        self.targets.iter().try_for_each(disks::check_new_disk)?;
+        self.disks.iter().try_for_each(disks::check_new_disk)?;
         require_local(&self.tcp_listeners())
     }
 

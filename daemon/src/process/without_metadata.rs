@@ -69,10 +69,10 @@ async fn start_backup_only_node(
 ) -> Result<Option<Node>> {
     let (cluster_id, node_id) = (file.cluster.cluster_id()?, NodeId(file.id));
     let disk_config = |section: &DiskSection| {
-        let superblock = read_superblock_in(&section.folder).ok().flatten();
+        let superblock = read_superblock_in(&section.dir).ok().flatten();
         let superblock = superblock
             .filter(|superblock| (superblock.cluster, superblock.node) == (cluster_id, node_id))?;
-        let (dir, capacity_bytes) = (section.folder.clone(), section.capacity_bytes());
+        let (dir, capacity_bytes) = (section.dir.clone(), section.capacity_bytes());
         Some(DiskConfig {
             id: superblock.disk_id,
             dir,
@@ -80,7 +80,7 @@ async fn start_backup_only_node(
             may_create: false,
         })
     };
-    let disks: Vec<DiskConfig> = file.targets.iter().filter_map(disk_config).collect();
+    let disks: Vec<DiskConfig> = file.disks.iter().filter_map(disk_config).collect();
     if disks.is_empty() {
         return Ok(None);
     }

@@ -71,7 +71,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
         .await?,
     );
     findings.push(check_roce_port(local_ip, peer_address.ip(), &peer_info).await?);
-    if peer_info.offers.is_empty() {
+    if peer_info.test_ports.is_empty() {
         let text = format!(
             "no process is configured on {}, so its ports were not checked",
             peer_address.ip()
@@ -81,7 +81,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
     findings.extend(
         join_all(
             peer_info
-                .offers
+                .test_ports
                 .iter()
                 .map(|test_port| check_port(test_port, peer_address.ip())),
         )
@@ -245,7 +245,7 @@ fn mtu_findings(
 }
 
 async fn check_roce_port(local_ip: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> Result<Finding> {
-    if !peer_info.returns_roce {
+    if !peer_info.echoes_roce {
         let text = format!(
             "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its RDMA \
              device consumes them: run `rping -s` on that host, and the command below on this one"
@@ -318,26 +318,26 @@ mod tests {
             "packets larger than 1500 bytes are dropped",
         );
         assert_eq!(
-            (dropped_finding.verdict, &*dropped_finding.commands[0]),
-            (Severity::Stops, "ip link set dev eth1 mtu 1500")
+            (dropped_finding.severity, &*dropped_finding.commands[0]),
+            (Severity::Fatal, "ip link set dev eth1 mtu 1500")
         );
-        for (needs_rdma, severity) in [(false, Severity::Warning), (true, Severity::Stops)] {
+        for (needs_rdma, severity) in [(false, Severity::Warning), (true, Severity::Fatal)] {
             let mismatch_findings =
                 mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
             let mismatch_finding =
                 find_by_prefix(&mismatch_findings, "this host has an MTU of 1500");
             assert_eq!(
-                (mismatch_finding.verdict, &*mismatch_finding.commands[0]),
+                (mismatch_finding.severity, &*mismatch_finding.commands[0]),
                 (severity, "ip link set dev eth1 mtu 9000")
             );
             assert_eq!(
-                find_by_prefix(&mismatch_findings, "packets of 1500 bytes pass").verdict,
-                Severity::Well
+                find_by_prefix(&mismatch_findings, "packets of 1500 bytes pass").severity,
+                Severity::Ok
             );
         }
         assert_eq!(
-            mtu_findings("eth1", peer, (9000, 9000), None, false)[0].verdict,
-            Severity::Unseen
+            mtu_findings("eth1", peer, (9000, 9000), None, false)[0].severity,
+            Severity::Unchecked
         );
     }
 
@@ -345,14 +345,14 @@ mod tests {
     fn severity_grows_with_clock_skew() {
         let (peer_ip, round_trip) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
         let severity_for_skew =
-            |seconds| skew_finding(Duration::from_secs(seconds), round_trip, peer_ip).verdict;
+            |seconds| skew_finding(Duration::from_secs(seconds), round_trip, peer_ip).severity;
         assert_eq!(
             (
                 severity_for_skew(0),
                 severity_for_skew(5),
                 severity_for_skew(1000)
             ),
-            (Severity::Well, Severity::Warning, Severity::Stops)
+            (Severity::Ok, Severity::Warning, Severity::Fatal)
         );
     }
 }

@@ -100,16 +100,16 @@ mod tests {
         let findings = run_checks(7).await.unwrap();
         // The severity depends on this machine's load, so it is not checked.
         assert_eq!(
-            find_by_prefix(&findings, "round trip to 127.0.0.1").about,
+            find_by_prefix(&findings, "round trip to 127.0.0.1").topic,
             "path"
         );
         assert_eq!(
-            find_by_prefix(&findings, "the clocks differ by").verdict,
-            Severity::Well
+            find_by_prefix(&findings, "the clocks differ by").severity,
+            Severity::Ok
         );
         assert_eq!(
-            find_by_prefix(&findings, "packets of ").verdict,
-            Severity::Well
+            find_by_prefix(&findings, "packets of ").severity,
+            Severity::Ok
         );
         let reachable_count = findings
             .iter()

@@ -106,8 +106,8 @@ async fn serve_peer(
         .send(&PeerInfo {
             token,
             mtu,
-            returns_roce: roce_socket.is_some(),
-            offers: test_ports,
+            echoes_roce: roce_socket.is_some(),
+            test_ports,
         })
         .await?;
     let serve_time_requests = async {

@@ -31,10 +31,12 @@ pub struct PeerInfo {
     pub mtu: Option<usize>,
     /// Whether the server also echoes datagrams sent to the RoCE port. It cannot do so if an RDMA
     /// device consumes them.
-    pub returns_roce: bool,
+    #[serde(rename = "returns_roce")]
+    pub echoes_roce: bool,
     /// Addresses of the server's configured processes. Each has a listener for the duration of the
     /// session.
-    pub offers: Vec<TestPort>,
+    #[serde(rename = "offers")]
+    pub test_ports: Vec<TestPort>,
 }
 
 /// A TCP address whose reachability the client tests.

@@ -222,7 +222,7 @@ enum CallError {
     #[error("failed to decode the peer replica's response")]
     Malformed,
     #[error("this replica is no longer the leader: it has voted for another leader")]
-    Deposed,
+    HigherVote,
 }
 
 impl Client {
@@ -290,7 +290,7 @@ impl Client {
             .lock()
             .is_some_and(|stored_vote| stored_vote > vote);
         if is_deposed {
-            Err(CallError::Deposed)
+            Err(CallError::HigherVote)
         } else {
             Ok(())
         }

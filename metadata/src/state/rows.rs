@@ -34,7 +34,8 @@ pub(super) struct GroupHead {
     /// Map epoch as of the last fence.
     pub(super) epoch: Epoch,
     /// The slot moves of all epochs after this one are still stored.
-    pub(super) moves_kept_after: Epoch,
+    #[serde(rename = "moves_kept_after")]
+    pub(super) oldest_accepted_epoch: Epoch,
     /// The newest epoch in which a slot moved.
     pub(super) last_move_epoch: Epoch,
     /// Data replaced at or below this log index has no readers left, and may be freed.

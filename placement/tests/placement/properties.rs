@@ -908,14 +908,14 @@ proptest! {
     }
 
     #[test]
-    fn removing_any_node_causes_near_minimal_movement(map in any_cluster(), which: prop::sample::Index) {
+    fn removing_any_node_causes_near_minimal_movement(map in any_cluster(), node_index: prop::sample::Index) {
         // Use equal weights. With mixed weights, the other disks' shares change too, and more slots
         // have to move.
         let mut map = map;
         map.disks.values_mut().for_each(|target| target.weight = 1);
         let old = plan(&map, 128);
-        let which = which.index(map.nodes.len());
-        let (_, node) = map.nodes.iter_mut().nth(which).expect("the node index should be in range");
+        let node_index = node_index.index(map.nodes.len());
+        let (_, node) = map.nodes.iter_mut().nth(node_index).expect("the node index should be in range");
         node.state = NodeState::Out;
         let is_removed = |target: DiskId| map.nodes[&map.disks[&target].node].state == NodeState::Out;
         let minimum = old.iter().flat_map(group_disks).filter(|&target| is_removed(target)).count();

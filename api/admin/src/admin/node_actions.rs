@@ -22,7 +22,8 @@ pub struct NodeActionOptions {
     /// Proceed even if objects will be lost.
     accept_loss: bool,
     /// Id of the replacement node.
-    by: Option<u32>,
+    #[serde(rename = "by")]
+    replacement_id: Option<u32>,
 }
 
 /// Executes a node action, and returns a description of the outcome. Runs to completion even if the
@@ -55,7 +56,7 @@ async fn execute(
         NodeAction::Add => node_actions::add(metadata, vec![node_id]).await,
         NodeAction::Drain => node_actions::drain(metadata, node_id, options.force).await,
         NodeAction::Replace => {
-            let replacement_id = options.by.ok_or_else(|| {
+            let replacement_id = options.replacement_id.ok_or_else(|| {
                 invalid_request(
                     "Specify the replacement node, for example {\"by\": 15}. That node must have \
                      registered and be waiting to join.",

@@ -403,7 +403,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn unsigned_chunks_decode_for_any_frame_split(chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..300), 0..5), cuts in proptest::collection::vec(any::<usize>(), 0..12)) {
+        fn unsigned_chunks_decode_for_any_frame_split(chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..300), 0..5), split_points in proptest::collection::vec(any::<usize>(), 0..12)) {
             let mut body = Vec::new();
             for chunk in &chunks {
                 body.extend(format!("{:X}\r\n", chunk.len()).bytes());
@@ -411,14 +411,14 @@ mod tests {
                 body.extend(b"\r\n");
             }
             body.extend(b"0\r\nX-Amz-Checksum-Crc32: AAAAAA==\r\n\r\n");
-            let (data, trailers) = decode(Decoder::new(None, true), &body, &cuts).unwrap();
+            let (data, trailers) = decode(Decoder::new(None, true), &body, &split_points).unwrap();
             prop_assert_eq!(data, chunks.concat());
             prop_assert_eq!(trailers, vec![("x-amz-checksum-crc32".to_owned(), "AAAAAA==".to_owned())]);
         }
 
         #[test]
-        fn decoder_never_panics_or_loops(body in proptest::collection::vec(any::<u8>(), 0..400), cuts in proptest::collection::vec(any::<usize>(), 0..5)) {
-            let _ = decode(Decoder::new(None, false), &body, &cuts);
+        fn decoder_never_panics_or_loops(body in proptest::collection::vec(any::<u8>(), 0..400), split_points in proptest::collection::vec(any::<usize>(), 0..5)) {
+            let _ = decode(Decoder::new(None, false), &body, &split_points);
         }
     }
 

@@ -149,7 +149,7 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
         ));
     }
     let key_format = match logging.target_object_key_format {
-        None => LogKeyFormat::Unsaid,
+        None => LogKeyFormat::Unspecified,
         Some(TargetObjectKeyFormat {
             simple_prefix: Some(_),
             partitioned_prefix: None,
@@ -193,7 +193,7 @@ fn target_to_dto(target: LogTarget) -> LoggingEnabled {
         simple_prefix: None,
     };
     let format = match target.keys {
-        LogKeyFormat::Unsaid => None,
+        LogKeyFormat::Unspecified => None,
         LogKeyFormat::Simple => Some(TargetObjectKeyFormat {
             partitioned_prefix: None,
             simple_prefix: Some(SimplePrefix {}),

@@ -120,7 +120,8 @@ pub enum AdminCommand {
     },
     /// Create the placement groups of a new multi-machine cluster. Needed only once. With a shared
     /// cluster.toml, first waits for every node that the file lists.
-    LayGroups {
+    #[command(name = "lay-groups")]
+    CreatePlacementGroups {
         /// Number of placement groups [default: based on the number of disks].
         #[arg(long)]
         count: Option<u32>,
@@ -191,7 +192,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
         }
         AdminCommand::Kms(command) => kms::run(session, command).await,
         AdminCommand::Collect(command) => collect::run(session, command).await,
-        AdminCommand::LayGroups { count } => lay_groups::run(session, count).await,
+        AdminCommand::CreatePlacementGroups { count } => lay_groups::run(session, count).await,
         AdminCommand::SplitGroup(arguments) => split_group::run(session, arguments).await,
         AdminCommand::MoveGroup(arguments) => move_group::run(session, arguments).await,
         AdminCommand::Stripes(arguments) => stripes::run(session, arguments).await,

@@ -30,8 +30,8 @@ pub struct SplitGroupArguments {
     cancel: bool,
     /// Automatically split any group with more than this many objects; 0 disables automatic splits.
     /// A new cluster uses 20 million.
-    #[arg(long, value_name = "OBJECTS", conflicts_with_all = ["group", "cancel"])]
-    above: Option<u64>,
+    #[arg(id = "above", long = "above", value_name = "OBJECTS", conflicts_with_all = ["group", "cancel"])]
+    max_objects: Option<u64>,
 }
 
 pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Result<()> {
@@ -41,7 +41,7 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         outln!(session, "the split is cancelled");
         return Ok(());
     }
-    if let Some(max_objects) = arguments.above {
+    if let Some(max_objects) = arguments.max_objects {
         commit_cluster_command(
             &metadata,
             ClusterCommand::SetSplitThreshold {

@@ -14,13 +14,13 @@ use tenfour_report::shapes::Shapes;
 pub struct StripesArguments {
     /// Shorten stripes to survive the loss of this many nodes: 1 (the default) or 2. Surviving 2
     /// takes more space in clusters of three to six nodes, and makes no difference in others.
-    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=i64::from(NODE_LOSSES_MAX)))]
-    survive: Option<u8>,
+    #[arg(id = "survive", long = "survive", value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=i64::from(NODE_LOSSES_MAX)))]
+    node_losses: Option<u8>,
 }
 
 pub async fn run(session: &Session, arguments: StripesArguments) -> Result<()> {
     let metadata = session.metadata().await?;
-    if let Some(node_losses) = arguments.survive {
+    if let Some(node_losses) = arguments.node_losses {
         commit_cluster_command(&metadata, ClusterCommand::SetNodeLosses { node_losses }).await?;
     }
     let map = metadata.refresh_map().await?;

@@ -420,7 +420,7 @@ mod tests {
             .try_into()
             .unwrap();
         assert_eq!(
-            (node_config.listen[0].as_str(), node_config.targets[1].id),
+            (node_config.listen[0].as_str(), node_config.disks[1].id),
             ("10.0.0.9:9201", 6002)
         );
         let options_with_other_address = JoinOptions {

@@ -15,7 +15,7 @@ use tenfour_types::HostPort;
 /// Returns the bundle's `cluster.toml`, with paths under the source host's configuration directory
 /// rewritten to be under `config_dir`.
 pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
-    let (source_dir, destination_dir) = (bundle.folder.display(), config_dir.display());
+    let (source_dir, destination_dir) = (bundle.config_dir.display(), config_dir.display());
     let mut text = bundle.file.clone();
     for quote in ['"', '\''] {
         text = text.replace(
@@ -82,8 +82,8 @@ pub fn check_no_conflicts(
 /// `config_dir`. Anywhere else, the operator has to create it.
 pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing_dirs = Vec::new();
-    for disk in &node_config.targets {
-        let (dir, parent) = (&disk.folder, parent_dir(&disk.folder));
+    for disk in &node_config.disks {
+        let (dir, parent) = (&disk.dir, parent_dir(&disk.dir));
         require_mounted(dir)?;
         if let Some(capacity) = disk.capacity {
             check_capacity(dir, capacity)?;

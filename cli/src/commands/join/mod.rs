@@ -71,8 +71,13 @@ pub struct JoinArguments {
     #[arg(long = "address", value_name = "ADDRESS")]
     own_address: Option<String>,
     /// Directory to write the configuration and keys to.
-    #[arg(long, value_name = "DIR", default_value = "/etc/tenfour")]
-    into: PathBuf,
+    #[arg(
+        id = "into",
+        long = "into",
+        value_name = "DIR",
+        default_value = "/etc/tenfour"
+    )]
+    config_dir: PathBuf,
     /// Enable and start the processes with systemd.
     #[arg(long)]
     start: bool,
@@ -97,7 +102,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if arguments.start && !has_systemd {
         bail!("--start requires systemd: omit it, and start the processes by other means");
     }
-    let config_dir = std::path::absolute(&arguments.into)?;
+    let config_dir = std::path::absolute(&arguments.config_dir)?;
     let mut options = arguments.options()?;
     let request = BundleRequest {
         name: options.name.clone(),
@@ -372,7 +377,7 @@ fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
             .process_config(this_host, "meta")?
             .try_into()
             .context("invalid metadata replica configuration")?;
-        require_mounted(&replica_config.folder)?;
+        require_mounted(&replica_config.dir)?;
     }
     if !this_host.roles().any(|role| role == "node") {
         return Ok(());

@@ -26,27 +26,32 @@ const INTERVAL_MAX: Duration = Duration::from_secs(600);
 #[derive(clap::Args, Clone, Debug)]
 pub struct TopArguments {
     /// Measurement interval between refreshes.
-    #[arg(long, value_name = "TIME", default_value = "2s")]
-    every: Period,
+    #[arg(
+        id = "every",
+        long = "every",
+        value_name = "TIME",
+        default_value = "2s"
+    )]
+    interval: Period,
     /// Print one measurement and exit, for scripts.
     #[arg(long)]
     pub(super) once: bool,
 }
 
 /// Takes and shows one measurement.
-pub async fn run(session: &Session, TopArguments { every, .. }: TopArguments) -> Result<()> {
-    if every.0 < INTERVAL_MIN {
+pub async fn run(session: &Session, TopArguments { interval, .. }: TopArguments) -> Result<()> {
+    if interval.0 < INTERVAL_MIN {
         bail!(
-            "invalid --every {every}: must be at least 1s, since nodes report disk metrics only every \
+            "invalid --every {interval}: must be at least 1s, since nodes report disk metrics only every \
              half second"
         );
     }
-    if every.0 > INTERVAL_MAX {
-        bail!("invalid --every {every}: must be at most 10min");
+    if interval.0 > INTERVAL_MAX {
+        bail!("invalid --every {interval}: must be at most 10min");
     }
     let metadata = session.metadata().await?;
     let earlier_sample = take_sample(&metadata, session).await?;
-    sleep(every.0).await;
+    sleep(interval.0).await;
     let mut rates = Rates::between(&earlier_sample, &take_sample(&metadata, session).await?);
     if !session.caller().may_see_requests {
         rates.slowest_requests.clear();

@@ -54,7 +54,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         2,
         vec![format!("127.0.0.1:{}", crate::common::first_free_port(1))],
     );
-    node_config.targets = (21..=25)
+    node_config.disks = (21..=25)
         .map(|id| disk_section(id, &disk_dir(id), 256 << 20))
         .collect();
     (21..=25).for_each(|id| {

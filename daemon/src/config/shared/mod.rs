@@ -88,7 +88,7 @@ struct HostSection {
 #[serde(untagged)]
 enum RoleSetting {
     Runs(bool),
-    With(Table),
+    Table(Table),
 }
 
 impl Default for RoleSetting {
@@ -102,7 +102,7 @@ impl RoleSetting {
         match self {
             Self::Runs(false) => None,
             Self::Runs(true) => Some(Table::new()),
-            Self::With(table) => Some(table.clone()),
+            Self::Table(table) => Some(table.clone()),
         }
     }
 }
@@ -670,9 +670,9 @@ gateway = { region = "us-1" }
             (2, "a", vec!["10.0.0.2:9201".to_owned()])
         );
         let disks: Vec<_> = node_config
-            .targets
+            .disks
             .iter()
-            .map(|disk| (disk.id, disk.folder.to_str().unwrap()))
+            .map(|disk| (disk.id, disk.dir.to_str().unwrap()))
             .collect();
         assert_eq!(
             disks,
@@ -682,8 +682,8 @@ gateway = { region = "us-1" }
         let edge_node: NodeFile = parse_role_config("edge").unwrap();
         assert_eq!(
             (
-                edge_node.targets.len(),
-                edge_node.targets[0].id,
+                edge_node.disks.len(),
+                edge_node.disks[0].id,
                 edge_node.listen[0].as_str()
             ),
             (1, 77, NODE_SOCKET)

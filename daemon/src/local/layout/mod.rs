@@ -249,7 +249,7 @@ impl Layout {
         for (replica_id, replica_name) in (1u64..).zip(self.replica_names()) {
             let replica_config = self.build_replica_config(replica_id);
             if replica_config.bootstrap {
-                self.remove_bootstrap_markers(&replica_name, &replica_config.folder)?;
+                self.remove_bootstrap_markers(&replica_name, &replica_config.dir)?;
             }
             self.write_config(&replica_name, &replica_config)?;
         }
@@ -302,7 +302,7 @@ impl Layout {
                 .into_iter()
                 .map(|(replica_id, address)| (replica_id.to_string(), address))
                 .collect(),
-            folder: meta_dir(&self.root, replica_id),
+            dir: meta_dir(&self.root, replica_id),
             index_groups: defaults::index_groups(),
             bootstrap: replica_id == 1
                 && initialized_node_count(&self.root, &self.node_names()) == 0,
@@ -369,10 +369,10 @@ impl Layout {
             rack: defaults::rack(),
             fabric: self.options.fabric.fabric.to_string(),
             listen: listen_endpoints,
-            targets: vec![DiskSection {
+            disks: vec![DiskSection {
                 id: node_id,
                 automatic_id: false,
-                folder: disk_dir(&self.root, node_id),
+                dir: disk_dir(&self.root, node_id),
                 capacity: Some(self.plan.node_capacity),
                 replace_lost: true,
             }],

@@ -366,15 +366,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frame_parses_when_split_at_any_offset(id: u64, group: u16, body in proptest::collection::vec(any::<u8>(), 0..200), cut in 0usize..230) {
+        fn frame_parses_when_split_at_any_offset(id: u64, group: u16, body in proptest::collection::vec(any::<u8>(), 0..200), split_offset in 0usize..230) {
             let mut bytes = Vec::new();
             Frame::write_with(&mut bytes, id, Kind::Commit, group, |out| { out.extend_from_slice(&body); Ok(()) }).unwrap();
-            let cut = cut.min(bytes.len());
-            let mut buffer = BytesMut::from(&bytes[..cut]);
-            if cut < bytes.len() {
+            let split_offset = split_offset.min(bytes.len());
+            let mut buffer = BytesMut::from(&bytes[..split_offset]);
+            if split_offset < bytes.len() {
                 prop_assert!(take_frame(&mut buffer, MESSAGE_BYTES_MAX).unwrap().is_none());
             }
-            buffer.extend_from_slice(&bytes[cut..]);
+            buffer.extend_from_slice(&bytes[split_offset..]);
             let frame = take_frame(&mut buffer, MESSAGE_BYTES_MAX).unwrap().unwrap();
             prop_assert_eq!((frame.id, frame.kind, frame.group, frame.body.as_ref()), (id, Kind::Commit, group, &body[..]));
             prop_assert!(buffer.is_empty());

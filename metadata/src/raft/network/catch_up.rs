@@ -62,7 +62,7 @@ enum TransferError {
     Read(#[from] io::Error),
     /// The peer follows a newer leader.
     #[error("this replica was replaced by a newer leader (vote {0})")]
-    Deposed(Vote),
+    HigherVote(Vote),
 }
 
 impl Client {
@@ -77,7 +77,7 @@ impl Client {
     ) -> Result<Vote, StreamingError<TypeConfig, Fatal<u64>>> {
         match self.transfer(vote, snapshot, unfinished_copy).await {
             Ok(()) => Ok(vote),
-            Err(TransferError::Deposed(newer_vote)) => Ok(newer_vote),
+            Err(TransferError::HigherVote(newer_vote)) => Ok(newer_vote),
             Err(TransferError::Call(error)) => {
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
@@ -284,7 +284,7 @@ impl Client {
             AppendEntriesResponse::Success => Ok(true),
             AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => Ok(false),
             AppendEntriesResponse::HigherVote(newer_vote) => {
-                Err(TransferError::Deposed(newer_vote))
+                Err(TransferError::HigherVote(newer_vote))
             }
         }
     }
@@ -396,7 +396,7 @@ impl Client {
         );
         let peer_vote: Vote = install_request.await?;
         if peer_vote > copy.vote {
-            Err(TransferError::Deposed(peer_vote))
+            Err(TransferError::HigherVote(peer_vote))
         } else {
             Ok(())
         }

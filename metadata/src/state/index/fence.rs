@@ -248,7 +248,7 @@ fn record_moves(
     move_epochs.push(epoch);
     if move_epochs.len() > MOVE_EPOCHS_MAX {
         let oldest_epoch = move_epochs.remove(0);
-        txn.head.moves_kept_after = oldest_epoch;
+        txn.head.oldest_accepted_epoch = oldest_epoch;
         let id = CommandId {
             lease: LeaseId(0),
             sequence: fence_number,

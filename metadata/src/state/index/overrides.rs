@@ -33,9 +33,9 @@ pub(super) fn clear(
             "the command's map epoch is newer than the last one that this metadata group applied",
         )));
     }
-    if epoch < txn.head.moves_kept_after {
+    if epoch < txn.head.oldest_accepted_epoch {
         return Ok(Err(IndexRejection::StaleEpoch {
-            oldest: txn.head.moves_kept_after,
+            oldest: txn.head.oldest_accepted_epoch,
         }));
     }
     for DisplacedShard {

@@ -141,9 +141,9 @@ fn validate_stripe(
             "the command references a stripe that its gateway has already abandoned",
         )));
     }
-    if submitted_row.epoch < txn.head.moves_kept_after {
+    if submitted_row.epoch < txn.head.oldest_accepted_epoch {
         return Ok(Err(IndexRejection::StaleEpoch {
-            oldest: txn.head.moves_kept_after,
+            oldest: txn.head.oldest_accepted_epoch,
         }));
     }
     let mut row = StripeRow {

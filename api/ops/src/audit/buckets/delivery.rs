@@ -106,7 +106,7 @@ impl LogTarget {
         let datetime = datetime_from_ms(time_ms);
         let (timestamp, suffix) = (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
         let partition_prefix = match self.keys {
-            LogKeyFormat::Unsaid | LogKeyFormat::Simple => String::new(),
+            LogKeyFormat::Unspecified | LogKeyFormat::Simple => String::new(),
             LogKeyFormat::ByEventTime | LogKeyFormat::ByDeliveryTime => {
                 format!(
                     "{ACCOUNT}/{region}/{source_bucket}/{}/",

@@ -45,7 +45,8 @@ pub struct LogTarget {
 pub enum LogKeyFormat {
     /// Not specified; treated as `Simple`.
     #[default]
-    Unsaid,
+    #[serde(rename = "Unsaid")]
+    Unspecified,
     /// The prefix, followed by the time.
     Simple,
     /// Partitioned by account, region, bucket, and the day of the requests.

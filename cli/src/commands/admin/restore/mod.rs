@@ -59,17 +59,18 @@ pub struct RestoreArguments {
     /// With --config: read these disk directories instead of contacting running nodes. The
     /// directories must be accessible from this machine, and may lack at most 4 shards of a stripe.
     #[arg(
-        long,
+        id = "targets",
+        long = "targets",
         value_name = "DIR,…",
         value_delimiter = ',',
         requires = "config",
         conflicts_with = "nodes"
     )]
-    targets: Vec<PathBuf>,
+    disk_dirs: Vec<PathBuf>,
     /// With --config: create the data directories of all replicas in this directory. Copy each to
     /// its replica's machine afterwards.
-    #[arg(long, value_name = "DIR", requires = "config")]
-    into: Option<PathBuf>,
+    #[arg(id = "into", long = "into", value_name = "DIR", requires = "config")]
+    output_dir: Option<PathBuf>,
     /// Number of the backup to restore [default: the newest restorable one].
     #[arg(long, value_name = "N")]
     backup: Option<u64>,

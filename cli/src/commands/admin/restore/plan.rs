@@ -130,7 +130,7 @@ pub(super) async fn for_multi_host_cluster(
     if arguments.list {
         return Ok(job);
     }
-    if let Some(output_dir) = &arguments.into {
+    if let Some(output_dir) = &arguments.output_dir {
         require_declared_mounts(output_dir)?;
         std::fs::create_dir_all(output_dir)
             .with_context(|| format!("failed to create {}", output_dir.display()))?;
@@ -154,21 +154,21 @@ pub(super) async fn for_multi_host_cluster(
         );
         return Ok(job);
     }
-    if !arguments.targets.is_empty() && arguments.from_replica.is_none() {
+    if !arguments.disk_dirs.is_empty() && arguments.from_replica.is_none() {
         bail!(
             "--into DIR is required: the directory in which to create the replicas' data \
              directories, to be copied to their machines"
         );
     }
-    check_file_owner(&meta_config.folder)?;
-    require_mounted(&meta_config.folder)?;
+    check_file_owner(&meta_config.dir)?;
+    require_mounted(&meta_config.dir)?;
     let source = if arguments.from_replica.is_some() {
         SourceKind::Replica
     } else {
         SourceKind::Backup
     };
     live_replicas::responding_replicas(&job.section, &peers, Some(&own_address), source).await?;
-    job.report_path = meta_config.folder.with_file_name("restored-metadata.txt");
+    job.report_path = meta_config.dir.with_file_name("restored-metadata.txt");
     job.joining_replicas = peers
         .into_iter()
         .filter(|(id, address)| *id != meta_config.id && *address != own_address)
@@ -184,7 +184,7 @@ pub(super) async fn for_multi_host_cluster(
         meta_config.id,
         ReplicaLocation {
             address: own_address,
-            dir: meta_config.folder,
+            dir: meta_config.dir,
         },
     )]);
     job.next_steps =
@@ -203,16 +203,16 @@ async fn find_disks(
     config_path: &Path,
     cluster_config: &ClusterSection,
 ) -> Result<(DiskSource, Option<Topology>)> {
-    if !arguments.targets.is_empty() {
+    if !arguments.disk_dirs.is_empty() {
         let stored_topologies = arguments
-            .targets
+            .disk_dirs
             .iter()
             .filter_map(|dir| read_topology_in(dir, cluster_config.cluster_id().ok()?));
         let topology = stored_topologies.max_by_key(|topology| topology.changed_ms);
         let disk_source = if arguments.skip_disks {
             DiskSource::Skipped
         } else {
-            DiskSource::Directories(arguments.targets.clone())
+            DiskSource::Directories(arguments.disk_dirs.clone())
         };
         return Ok((disk_source, topology));
     }
