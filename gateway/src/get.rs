@@ -581,7 +581,7 @@ impl ObjectReader {
                 Ok(Some(segments)) => self.segments = segments,
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "failed to refresh the stripe locations of an object being read")
+                    tracing::debug!(%error, "failed to refresh the stripe locations of an object being read");
                 }
             }
             self.are_segments_stale = false;

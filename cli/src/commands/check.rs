@@ -117,7 +117,8 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
         // node failures.
         Some(0) if required_tolerance.nodes == 0 && health.has_all_replicas() => {}
         Some(0) => {
-            problems.push("the cluster cannot tolerate another metadata replica failure".to_owned())
+            problems
+                .push("the cluster cannot tolerate another metadata replica failure".to_owned());
         }
         Some(_) => {}
     }
