@@ -64,7 +64,7 @@ async fn intact_shards(
 ) -> Vec<(usize, ShardIndex)> {
     let mut confirmed_shards = Vec::new();
     for shard_batch in shards.chunks(SHARDS_PER_REQUEST) {
-        let Some(link) = nodes.link(node) else {
+        let Some(link) = nodes.wait_for_link(node).await else {
             return confirmed_shards;
         };
         let shard_refs: Vec<ShardRef> = shard_batch.iter().map(|(_, shard)| *shard).collect();

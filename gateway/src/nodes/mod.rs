@@ -249,6 +249,18 @@ impl Nodes {
         link
     }
 
+    /// Like `link`, but waits until a dormant node is connected, or connecting has failed.
+    pub(crate) async fn wait_for_link(&self, node: NodeId) -> Option<Arc<Link>> {
+        let peer: Arc<Peer> = Arc::clone(self.shared.peers.read().get(&node)?);
+        // Allows for an endpoint that does not respond, and for the staging slots on the next one.
+        let deadline = Instant::now() + 3 * CONNECT_TIMEOUT.scaled();
+        while peer.dormancy().is_dormant() && Instant::now() < deadline {
+            peer.dormancy().wake();
+            tokio::time::sleep(WAKE_POLL_INTERVAL).await;
+        }
+        peer.link()
+    }
+
     /// Returns the health view for writes. A node counts as late if it has a request outstanding
     /// and has been silent for twice the hedge delay.
     pub(crate) fn view_for_writing(&self) -> HealthView {

@@ -52,6 +52,19 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
     gateway.shutdown().await;
 }
 
+/// With more than 64 nodes, a gateway connects to a node only when it needs it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_on_dormant_nodes_are_verified() {
+    let cluster = Cluster::start(65, 1).await;
+    let writer = cluster.gateway_that_never_hedges().await;
+    round_trip(&writer, "object", 1, MIB).await;
+    let verifier = cluster.gateway().await;
+    let rows = cluster.stripes().await;
+    assert_eq!(verifier.count_intact_shards(&rows).await, [14]);
+    writer.shutdown().await;
+    verifier.shutdown().await;
+}
+
 fn md5(bytes: &[u8]) -> [u8; 16] {
     Md5::digest(bytes).into()
 }
