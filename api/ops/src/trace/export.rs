@@ -14,7 +14,7 @@ use tenfour_outbound::events::webhook::Webhook;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Maximum number of queued spans; further ones are dropped.
 const QUEUED_SPANS_MAX: usize = 20_000;
@@ -22,6 +22,8 @@ const QUEUED_SPANS_MAX: usize = 20_000;
 const BATCH_SPANS_MAX: usize = 1000;
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about failed exports.
+const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct TracingConfig {
@@ -84,9 +86,10 @@ impl Tracer {
         });
         let weak_state = Arc::downgrade(&shared);
         tokio::spawn(async move {
+            let mut last_warning_at = None;
             while let Some(state) = weak_state.upgrade() {
                 let _ = timeout(EXPORT_INTERVAL, state.batch_ready.notified()).await;
-                state.export_queued(&collector).await;
+                state.export_queued(&collector, &mut last_warning_at).await;
             }
         });
         Ok(Self(Some(shared)))
@@ -137,7 +140,7 @@ impl Tracer {
 }
 
 impl Shared {
-    async fn export_queued(&self, collector: &Webhook) {
+    async fn export_queued(&self, collector: &Webhook, last_warning_at: &mut Option<Instant>) {
         loop {
             let batch: Vec<Value> = {
                 let mut queue = self.queue.lock();
@@ -158,10 +161,10 @@ impl Shared {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            let previous_drop_count = self
-                .dropped_spans
+            self.dropped_spans
                 .fetch_add(batch.len() as u64, Ordering::Relaxed);
-            if previous_drop_count == 0 {
+            if last_warning_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+                *last_warning_at = Some(Instant::now());
                 let endpoint = &self.config.endpoint;
                 tracing::warn!(
                     endpoint,
@@ -215,6 +218,30 @@ mod tests {
                     .is_none()
         );
         assert!(Tracer::default().start_trace(|| parent(true)).is_none());
+    }
+
+    #[tokio::test]
+    async fn failed_export_warns_once_even_after_a_queue_overflow() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        // This collector closes each connection without a response.
+        tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+        let collector = Webhook::new(&url, None).unwrap();
+        let shared = Shared {
+            config: config(&url, 1.0),
+            queue: Mutex::default(),
+            batch_ready: Notify::new(),
+            exported_spans: AtomicU64::new(0),
+            dropped_spans: AtomicU64::new(5),
+        };
+        let (mut last_warning_at, mut warning_times) = (None, Vec::new());
+        for _ in 0..2 {
+            shared.queue.lock().push(Value::Null);
+            shared.export_queued(&collector, &mut last_warning_at).await;
+            warning_times.push(last_warning_at.unwrap());
+        }
+        assert_eq!(warning_times[0], warning_times[1]);
+        assert_eq!(shared.dropped_spans.load(Ordering::Relaxed), 7);
     }
 
     #[tokio::test]
