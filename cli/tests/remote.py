@@ -216,6 +216,8 @@ def four_hosts(network: Network) -> None:
 
     machines[3].kill("node")
     wait_for("the node to be down", lambda: laptop.json("admin node list")[3]["state"] == "DOWN")
+    assert laptop.json("admin node list")[3]["capacity_bytes"] != 0
+    assert {gateway["state"] for gateway in laptop.json("admin gateway list")} == {"up"}
     assert "n4 on d" in laptop.text("status").splitlines()[0]
     watch = laptop.command("timeout", str(TIMEOUT_S), tenfour, "status", "--watch", "--json", "--profile", "viewer")
     with subprocess.Popen(watch, stdout=subprocess.PIPE, env=laptop.environment) as watcher:

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
+use tenfour_placement::NodeState;
 
 /// Sums the repair progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> RepairProgress {
@@ -61,8 +62,18 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .filter(|progress| progress.shards_left > 0)
         .count();
     let to_mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
+    let nodes = status.map.nodes.iter();
+    let down_nodes: Vec<String> = nodes
+        .filter(|(_, node)| node.state == NodeState::Down)
+        .map(|(id, _)| id.to_string())
+        .collect();
     let activity = match total.shards_left {
-        0 => "nothing to do".to_owned(),
+        0 if down_nodes.is_empty() => "nothing to do".to_owned(),
+        // A node that is down keeps its slots, so nothing is rebuilt for it yet.
+        0 => format!(
+            "waiting for {} to return or be taken out",
+            down_nodes.join(", ")
+        ),
         shards_left => format!(
             "{shards_left} shards left on {node_count} nodes, {:.1} MiB/s now",
             to_mib(total.bytes_per_second)
@@ -86,7 +97,26 @@ pub fn as_json(total: &RepairProgress) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Arc;
+    use tenfour_placement::Node;
     use tenfour_types::NodeId;
+
+    #[test]
+    fn idle_repair_names_the_nodes_that_are_down() {
+        let mut status = ClusterStatus::default();
+        assert!(to_text(&status).starts_with("repair: nothing to do;"));
+        for (id, state) in (1..).zip([NodeState::Up, NodeState::Down, NodeState::Out]) {
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: String::new(),
+                state,
+            };
+            Arc::make_mut(&mut status.map)
+                .nodes
+                .insert(NodeId(id), node);
+        }
+        assert!(to_text(&status).starts_with("repair: waiting for n2 to "));
+    }
 
     #[test]
     fn slowest_node_determines_remaining_time() {

@@ -19,7 +19,7 @@ use tenfour_report::units::format_elapsed;
 /// Subcommands of `tenfour admin gateway`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum GatewayCommand {
-    /// List the registered gateways, and the time since each one's last heartbeat.
+    /// List the registered gateways, their state, and the time since each one's last heartbeat.
     List,
     /// End the lease of a gateway that will not restart under the same name. Until then, data that
     /// it might still read cannot be garbage collected.
@@ -32,6 +32,14 @@ pub enum GatewayCommand {
     },
 }
 
+fn state_label(lease: &GatewayLease<'_>) -> &'static str {
+    match lease.since_last_heartbeat {
+        None => "unknown",
+        Some(_) if lease.is_silent() => "DOWN",
+        Some(_) => "up",
+    }
+}
+
 pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()> {
     let metadata = session.metadata().await?;
     let status = cluster_status(&metadata).await?;
@@ -40,7 +48,9 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
             let silent_ms = lease
                 .since_last_heartbeat
                 .map(|elapsed| elapsed.as_millis() as u64);
-            json!({ "name": lease.name, "silent_ms": silent_ms, "responding": !lease.is_silent() })
+            json!({
+                "name": lease.name, "state": state_label(&lease), "silent_ms": silent_ms, "responding": !lease.is_silent(),
+            })
         };
         session.set_result(leases(&status).map(lease_json).collect());
         let format_row = |lease: GatewayLease<'_>| {
@@ -50,10 +60,14 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
                     .map_or("-".to_owned(), |since_last_heartbeat| {
                         format!("{} ago", format_elapsed(since_last_heartbeat.as_secs()))
                     });
-            vec![lease.name.to_owned(), last_heard]
+            vec![
+                lease.name.to_owned(),
+                last_heard,
+                state_label(&lease).to_owned(),
+            ]
         };
         session.table(
-            &["gateway", "last heard"],
+            &["gateway", "last heard", "state"],
             &leases(&status).map(format_row).collect::<Vec<_>>(),
         );
         return Ok(());

@@ -54,11 +54,12 @@ async fn fetch(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
             .filter(is_current)
             .map(disk_json)
             .collect();
+        // The sizes are unknown, not zero, if the node has reported none.
         let sum = |field: &str| {
             node_disks
                 .iter()
                 .filter_map(|disk| disk[field].as_u64())
-                .sum::<u64>()
+                .reduce(u64::saturating_add)
         };
         nodes.push(json!({
             "id": id.0, "host": host, "rack": node.rack, "state": state, "disks": node_disks.len(),
