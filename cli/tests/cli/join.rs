@@ -321,9 +321,13 @@ fn all_replicas_are_replaced_without_editing_files() {
             last_octet,
             seed_address,
             &token,
-            &["--replace", lost_host],
+            &["--replace", lost_host, "--json"],
         );
         assert!(join_output.status.success(), "{join_output:?}");
+        let result: serde_json::Value = serde_json::from_slice(&join_output.stdout).expect("JSON");
+        assert_eq!(result["id"], last_octet);
+        assert_eq!(result["roles"], serde_json::json!(["meta"]));
+        assert_eq!(result["config"], hosts.config_file(&host));
         new_replica_processes.push(hosts.start(&host, "meta"));
         hosts.wait_for_voters(&voters);
         hosts.wait_for_cached_replicas(&voters.map(|id| id as u32));

@@ -356,8 +356,19 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let archive_path = temp_dir.path().join("support.tar.gz");
     let output = run_tenfour(
         &cluster,
-        &["support", "--output", archive_path.to_str().expect("text")],
+        &[
+            "support",
+            "--json",
+            "--output",
+            archive_path.to_str().expect("text"),
+        ],
     );
+    let summary: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(
+        summary["bytes"],
+        archive_path.metadata().expect("the bundle").len()
+    );
+    assert_eq!(summary["files"][0]["name"], "version.txt");
     let file_listing = String::from_utf8(output.stderr).expect("text");
     for member in [
         "status.json",

@@ -9,6 +9,7 @@ mod install;
 
 use anyhow::{Context, Result, bail};
 use assignment::{HostAssignment, JoinOptions, UsedIds, assign};
+use serde_json::json;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -81,6 +82,9 @@ pub struct JoinArguments {
     /// Enable and start the processes with systemd.
     #[arg(long)]
     start: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// Parses a replica's address; the port defaults to `DEFAULT_REPLICA_PORT`.
@@ -164,33 +168,62 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         &replica_addresses,
     )?;
 
-    println!(
+    let mut output = Output {
+        prints_json: arguments.json,
+        lines: Vec::new(),
+    };
+    output.print(&format!(
         "{} is host {} of the cluster and runs: {}",
         this_host.name,
         this_host.id,
         roles.join(", ")
-    );
-    if let Some(key_file) = shared_config
+    ));
+    let missing_master_key_file = shared_config
         .master_key_file()
-        .filter(|_| needs_master_key && bundle.master_key.is_none())
-    {
-        println!(
+        .filter(|_| needs_master_key && bundle.master_key.is_none());
+    if let Some(key_file) = &missing_master_key_file {
+        output.print(&format!(
             "first copy the master key file {} from another gateway's host: none of the metadata hosts has it",
             key_file.display()
-        );
+        ));
     }
     start_or_print_commands(
+        &mut output,
         &arguments,
         &config_path,
         &roles,
         has_systemd && config_dir == Path::new("/etc/tenfour"),
     )?;
-    print_next_steps(&shared_config, this_host, &config_path);
+    print_next_steps(&mut output, &shared_config, this_host, &config_path);
+    if arguments.json {
+        let result = json!({
+            "host": this_host.name, "id": this_host.id, "roles": roles, "config": config_path.to_string_lossy(),
+            "started": arguments.start, "needs_master_key": missing_master_key_file.is_some(), "messages": output.lines,
+        });
+        println!("{result:#}");
+    }
     Ok(())
+}
+
+/// Prints text, or collects its lines for `--json`.
+struct Output {
+    prints_json: bool,
+    lines: Vec<String>,
+}
+
+impl Output {
+    fn print(&mut self, text: &str) {
+        if self.prints_json {
+            self.lines.extend(text.lines().map(str::to_owned));
+        } else {
+            println!("{text}");
+        }
+    }
 }
 
 /// Starts the processes with `--start`; otherwise prints the commands to do so.
 fn start_or_print_commands(
+    output: &mut Output,
     arguments: &JoinArguments,
     config_path: &Path,
     roles: &[&str],
@@ -208,53 +241,58 @@ fn start_or_print_commands(
                 units.join(" ")
             );
         }
-        println!("started: {}", units.join(" "));
+        output.print(&format!("started: {}", units.join(" ")));
     } else if can_use_systemd_units {
-        println!(
+        output.print(&format!(
             "start this host's processes:\n  systemctl enable --now {}",
             units.join(" ")
-        );
+        ));
     } else {
-        println!("start this host's processes:");
+        output.print("start this host's processes:");
         let host_flag = arguments
             .host
             .as_ref()
             .map(|host| format!(" --host {host}"))
             .unwrap_or_default();
         roles.iter().for_each(|role| {
-            println!(
+            output.print(&format!(
                 "  tenfour {role} --config {}{host_flag}",
                 config_path.display()
-            );
+            ));
         });
     }
     Ok(())
 }
 
 /// Prints what the operator must do once the processes are running.
-fn print_next_steps(shared_config: &SharedConfig, host: &Host, config_path: &Path) {
+fn print_next_steps(
+    output: &mut Output,
+    shared_config: &SharedConfig,
+    host: &Host,
+    config_path: &Path,
+) {
     let config_path = config_path.display();
     match shared_config
         .process_config(host, "meta")
         .map(|process_config| process_config.get("replaces").cloned())
     {
         Ok(Some(replaced_id)) => {
-            println!(
+            output.print(&format!(
                 "once it is running, this host's metadata replica replaces replica {replaced_id} as a voter"
-            );
+            ));
         }
-        Ok(None) => println!(
+        Ok(None) => output.print(&format!(
             "once it is running, make this host's metadata replica a voter:\n  tenfour admin replica add \
              {} --config {config_path}",
             shared_config.replica_address(host)
-        ),
+        )),
         Err(_) => {}
     }
     if host.roles().any(|role| role == "node") {
-        println!(
+        output.print(&format!(
             "once this host and any other new hosts are running, add their nodes:\n  tenfour admin node \
              add --config {config_path}"
-        );
+        ));
     }
 }
 

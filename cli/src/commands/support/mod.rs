@@ -10,6 +10,7 @@ mod redacted;
 
 use anyhow::{Context, Result, bail};
 use archive::Archive;
+use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
@@ -44,6 +45,9 @@ pub struct SupportArguments {
     /// Output file. Defaults to `tenfour-support-TIME.tar.gz` in the current directory.
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
+    /// Print the bundle's path and contents as JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// The collected files, and the reasons for those that are missing.
@@ -85,6 +89,14 @@ impl Bundle {
         }
     }
 
+    fn as_json(&self, path: &Path, archive_bytes: u64) -> Value {
+        let member_json = |member: &Member| json!({ "name": member.name, "bytes": member.bytes.len(), "description": member.description });
+        json!({
+            "path": path.to_string_lossy(), "bytes": archive_bytes,
+            "files": self.members.iter().map(member_json).collect::<Vec<_>>(), "missing": self.missing_reasons,
+        })
+    }
+
     /// Returns the table of contents, one line per member.
     fn table_of_contents(&self) -> String {
         let format_line = |member: &Member| {
@@ -108,7 +120,13 @@ impl Bundle {
 }
 
 /// Writes the bundle and prints its contents.
-pub async fn run(SupportArguments { cluster, output }: SupportArguments) -> Result<()> {
+pub async fn run(
+    SupportArguments {
+        cluster,
+        output,
+        json,
+    }: SupportArguments,
+) -> Result<()> {
     let path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
     let cluster = cluster.resolve()?;
@@ -136,6 +154,9 @@ pub async fn run(SupportArguments { cluster, output }: SupportArguments) -> Resu
         archive.add(&member.name, &member.bytes).with_path(&path)?;
     }
     let archive_bytes = archive.finish().with_path(&path)?;
+    if json {
+        println!("{:#}", bundle.as_json(&path, archive_bytes));
+    }
     notice(&format!(
         "{table_of_contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object \
          data. It does contain host names, addresses and paths and, in debug logs, bucket and \
