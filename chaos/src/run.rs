@@ -14,6 +14,7 @@ use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLIC
 use crate::faults::proxy::Proxy;
 use crate::faults::{inject_faults, is_mounted, wait_for_processes};
 use crate::load::endpoint::{BUCKET, Endpoint};
+use crate::load::handles;
 use crate::load::history::{Record, save};
 use crate::load::permissions;
 use crate::load::sent::VersionRegistry;
@@ -401,6 +402,19 @@ async fn run_workload(
         seed,
         deadline,
     ));
+    let addresses = cluster
+        .http_endpoints
+        .iter()
+        .cloned()
+        .zip(cluster.rdma_endpoints.clone());
+    let handle_workload = handles::run(
+        metadata.clone(),
+        addresses.collect(),
+        journal.clone(),
+        seed,
+        deadline,
+    );
+    let handle_task = tokio::task::spawn_local(handle_workload);
     let process_counts = ProcessCounts {
         nodes: arguments.nodes,
         meta_replica_count: META_REPLICA_COUNT,
@@ -435,6 +449,14 @@ async fn run_workload(
     let election_monitor = election_task.await?;
     let mut violations = election_monitor.violations.clone();
     violations.append(&mut intruder_report.violations);
+    let handle_report = handle_task.await?;
+    println!(
+        "handles: {} reads and {} revocations verified; {} operations failed",
+        handle_report.verified_reads,
+        handle_report.verified_revocations,
+        handle_report.failures.len()
+    );
+    violations.extend(handle_report.into_violations(!faults.is_empty()));
     if let Err(error) = &restart_result {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }

@@ -7,6 +7,7 @@
 mod buffer;
 mod encrypted;
 mod pin;
+mod pinned;
 mod range;
 mod version;
 
@@ -20,6 +21,7 @@ use buffer::{Prefetch, ReadBuffer, ReadStep};
 use bytes::Bytes;
 use encrypted::{EncryptedPackages, KeyState, limit_to_packages};
 use pin::VersionPin;
+use pinned::PinnedObject;
 use range::{lookup_range, resolve_range};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segmen
 use tenfour_ops::counters::increment;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
-    Authorize, AuthorizedBucket, BodyStream, OpenObject, ReadError, ReadRange,
+    Authorize, AuthorizedBucket, BodyStream, OpenObject, PinnedBody, ReadError, ReadRange,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_types::limits::{STRIPE_DATA_BYTES_MAX, TOTAL_SHARDS};
@@ -273,6 +275,10 @@ impl BodyStream for ObjectReader {
             self.key_state = KeyState::Unlocked(key);
         }
     }
+
+    fn into_pinned(self: Box<Self>, keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
+        Some(Box::new(PinnedObject::new(*self, keeps_key)?))
+    }
 }
 
 impl ObjectReader {
@@ -495,7 +501,17 @@ impl ObjectReader {
             let gather_future = shared.counters.gather.measure(prefetch.gather.finish());
             let gather_result = trace::with_span("read stripe", gather_future).await;
             let prefetch = self.buffer.prefetches.pop_front();
-            let chunks = gather_result?;
+            let chunks = match gather_result {
+                Ok(chunks) => chunks,
+                // The fetch may have been planned before the data moved, and a renewed ticket no
+                // longer protects the old location.
+                Err(_) if self.version_pin.take_retry(self.delivered_offset) => {
+                    (self.position, self.buffer) = (self.delivered_offset, ReadBuffer::default());
+                    self.segments.clear();
+                    return Ok(true);
+                }
+                Err(error) => return Err(error.into()),
+            };
             if let Some(Prefetch { step, pages, .. }) = prefetch {
                 shared
                     .cache
@@ -609,7 +625,14 @@ impl ObjectReader {
 
     /// Looks up the segments from `position` on. Returns `None` if the version no longer exists.
     async fn query_segments(&mut self) -> Result<Option<VecDeque<Segment>>, ReadError> {
-        let query = self.object.segments_query((self.position, self.end));
+        let range = (self.position, self.end);
+        if let Some(segments) = self.version_pin.cached_segments(range) {
+            return Ok(Some(segments));
+        }
+        let generation = self.version_pin.generation();
+        let query = self
+            .object
+            .segments_query(self.version_pin.lookup_range(range));
         let response = self
             .gateway
             .metadata()
@@ -619,7 +642,11 @@ impl ObjectReader {
             .map_err(|error| ReadError::Metadata(error.to_string()))?
             .response
         {
-            IndexResponse::Segments(segments) => Ok(segments.map(VecDeque::from)),
+            IndexResponse::Segments(segments) => {
+                self.version_pin
+                    .cache_segments(generation, segments.iter().flatten());
+                Ok(segments.map(VecDeque::from))
+            }
             _ => Err(unexpected_response()),
         }
     }

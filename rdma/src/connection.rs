@@ -12,11 +12,12 @@ use crate::engine::send_queue::{Completer, Operation};
 use crate::link::Link;
 use crate::sealed;
 use crate::{
-    Buffer, ConnectionError, DeviceRegion, Frozen, GrantError, OperationError, Pool, Provider,
-    Remote, WriteGrantError,
+    Buffer, ConnectionError, DeviceRegion, Export, Frozen, GrantError, OperationError, Pool,
+    Provider, Remote, WriteGrantError,
 };
 use bytes::Bytes;
 use std::fmt;
+use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -142,6 +143,23 @@ impl Connection {
         )?;
         link.schedule_expiry(ttl);
         Ok(grant)
+    }
+
+    /// Lets an `shm` peer map an export, and returns the token that the peer needs for that. Only
+    /// the end that accepted the connection can send exports. The access cannot be revoked.
+    pub async fn send_export(&self, export: &Export) -> io::Result<u64> {
+        match &self.handle.link {
+            Link::Shm(link) => link.send_export(export).await,
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    /// Maps an export of `bytes` bytes that the peer has sent. The mapping outlives the connection.
+    pub async fn map_export(&self, token: u64, bytes: usize) -> io::Result<Bytes> {
+        match &self.handle.link {
+            Link::Shm(link) => link.map_export(token, bytes).await,
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
     }
 
     /// Whether `source` can be used for a WRITE without being copied into the pool. Pool memory

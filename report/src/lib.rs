@@ -11,6 +11,7 @@ pub mod disks;
 pub mod events;
 pub mod garbage;
 pub mod gateways;
+pub mod handles;
 pub mod health;
 pub mod level;
 pub mod lifecycle;

@@ -9,7 +9,8 @@ use crate::rebalancing::{RemainingMoves, pending_nodes};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
 use crate::{
-    ReportError, backups, events, garbage, gateways, locations, repair, scrub, space, splitting,
+    ReportError, backups, events, garbage, gateways, handles, locations, repair, scrub, space,
+    splitting,
 };
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -136,6 +137,7 @@ impl Overview {
             "rebalancing": self.remaining_moves.as_json(),
             "node_out_after_ms": status.node_out_after_ms,
             "waiting": pending_nodes(map),
+            "handles": handles::as_json(status),
             "leases": gateways::as_json(status),
             "metadata_backup": backups::as_json(&self.backups),
             "lifecycle": self.lifecycle.as_json(),

@@ -63,6 +63,10 @@ pub enum Bug {
     DeadRaftCoreIgnored,
     /// A reader takes a lost data shard of a shortened stripe for an omitted one, and returns zeros.
     LostShardIsZero,
+    /// The memory of a loaded object is reused for another while clients still read it.
+    LoadedCopyReused,
+    /// A handle stays open after its user has lost the right to read the object.
+    HandleOutlivesRight,
 }
 
 /// No planted bug has the given name.
@@ -71,7 +75,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 23] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -93,6 +97,8 @@ impl Bug {
         Self::LastPackageFlagNotAuthenticated,
         Self::DeadRaftCoreIgnored,
         Self::LostShardIsZero,
+        Self::LoadedCopyReused,
+        Self::HandleOutlivesRight,
     ];
 
     /// Looks up a bug by name. The error lists the known names.
@@ -127,6 +133,8 @@ impl Bug {
             Self::LastPackageFlagNotAuthenticated => "end-not-sealed",
             Self::DeadRaftCoreIgnored => "dead-core-ignored",
             Self::LostShardIsZero => "lost-shard-is-zero",
+            Self::LoadedCopyReused => "loaded-copy-reused",
+            Self::HandleOutlivesRight => "handle-outlives-right",
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Counters and stage timings of the data path. They are plain atomics, used only for reporting.
 
+mod handles;
 mod named;
 mod operation;
 mod requests;
 mod slowest;
 
+pub use handles::HandleCounters;
 pub use operation::{Operation, ResourceKind};
 pub use requests::{
     BucketCounters, BucketMetrics, CompletedRequest, OperationMetrics, RequestCounters,
@@ -85,7 +87,7 @@ pub struct Counters {
     pub cache_misses: AtomicU64,
     /// Cache entries that were found corrupted in memory, and not served.
     pub corrupt_cache_entries: AtomicU64,
-    /// Current size of the cache in bytes. This is the only gauge among these counters.
+    /// Current size of the cache in bytes.
     pub cache_bytes: AtomicU64,
     /// Object bytes encrypted.
     pub encrypted_bytes: AtomicU64,
@@ -107,6 +109,7 @@ pub struct Counters {
     pub traffic: TrafficByTransport,
     /// Counters for HTTP requests whose headers carry an RDMA token.
     pub tokens: Arc<RdmaTokenCounters>,
+    pub handles: Arc<HandleCounters>,
     /// Versions and uploads examined by lifecycle scans.
     pub lifecycle_rows: AtomicU64,
     /// Objects that expired.
@@ -168,6 +171,9 @@ impl Counters {
             ("lifecycle_markers", &self.lifecycle_markers),
             ("lifecycle_uploads", &self.lifecycle_uploads),
         ] {
+            add(name.to_owned(), value);
+        }
+        for (name, value) in self.handles.named_values() {
             add(name.to_owned(), value);
         }
         for provider in PROVIDERS {

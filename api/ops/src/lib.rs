@@ -32,6 +32,7 @@ pub mod listing;
 mod not_ready;
 pub mod notification;
 pub mod pace;
+pub mod pinned;
 pub mod policy_check;
 pub mod reading;
 pub mod rejection;

@@ -164,13 +164,13 @@ impl ReadRequest {
     }
 
     /// Whether `If-Range` is absent or matches the object.
-    fn range_applies(&self, manifest: &Manifest) -> bool {
+    pub(super) fn range_applies(&self, manifest: &Manifest) -> bool {
         self.if_range
             .as_ref()
             .is_none_or(|if_range| if_range.matches(manifest))
     }
 
-    fn is_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
+    pub(super) fn is_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
         match self.conditions.evaluate(manifest) {
             PreconditionOutcome::Satisfied => Ok(false),
             PreconditionOutcome::NotModified => Ok(true),

@@ -401,6 +401,18 @@ pub trait BodyStream: Send {
     fn unlock(&mut self, _: DataKey) {}
     /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
+    /// Turns an unread body of a whole object into a pin of its version, or returns `None` if the
+    /// backend cannot pin versions. With `keeps_key`, the pin's readers need no `unlock`.
+    fn into_pinned(self: Box<Self>, _keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
+        None
+    }
+}
+
+/// The data of one version, which stays readable until this value and its readers are dropped.
+pub trait PinnedBody: Send + Sync {
+    /// Starts to read a half-open range within the object. Also returns the value for
+    /// [`OpenObject::transports`].
+    fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, Transports);
 }
 
 /// Why a write failed. Nothing became visible, except possibly after `OutcomeUnknown`.

@@ -4,7 +4,10 @@
 //! frees the request's id.
 
 use crate::channel::MessageSender;
+use crate::copies::Copies;
 use crate::follow_up::{FollowUp, FollowUpSender};
+use crate::handle_limits::HandleAccounts;
+use crate::handle_table::HandleTable;
 use crate::memory::{ClientAllocator, MemoryPermit};
 use crate::metrics::{Outcome, RequestMetricsRecorder};
 use crate::slots::Slots;
@@ -31,6 +34,8 @@ pub(super) struct ServerState {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) key_usage: KeyUsageRecorder,
     pub(super) users: ConnectedUsers,
+    pub(super) handle_accounts: Arc<HandleAccounts>,
+    pub(super) copies: Arc<Copies>,
     pub(super) idle_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
     pub(super) audit: AuditLog,
@@ -48,6 +53,7 @@ pub(super) struct SessionContext {
     /// Limits how many CompleteUpload requests may be receiving their part lists at once.
     pub(super) part_list_permits: Semaphore,
     pub(super) slots: Slots,
+    pub(super) handles: HandleTable,
     /// Requests in flight by id, with the queues for their follow-up messages.
     pub(super) in_flight: Mutex<HashMap<u32, Option<FollowUpSender>>>,
     pub(super) user_connection: UserConnection,
@@ -121,7 +127,7 @@ impl SessionContext {
         if !self.shared.audit.is_enabled() {
             return Ok(());
         }
-        let (bucket, _) = VersionSelector::split(&request.bucket);
+        let (bucket, selector) = VersionSelector::split(&request.bucket);
         let bucket = native::buckets::parse_resource(bucket).unwrap_or(bucket);
         let key_suffix = if request.key.is_empty() {
             String::new()
@@ -133,7 +139,10 @@ impl SessionContext {
         // The client's address is not known here.
         let request_context = RequestContext::new(None, &self.request_id(state.id));
         state.audit = AuditInfo {
-            method: method_name(&request.operation),
+            method: match selector {
+                VersionSelector::Open(_) => "OPEN",
+                _ => method_name(&request.operation),
+            },
             path,
             request_context: Some(request_context),
             is_audit_log_unavailable,
@@ -252,6 +261,8 @@ fn method_name(operation: &Operation) -> &'static str {
     match operation {
         Operation::Get { .. } | Operation::GetCrc64 { .. } => "GET",
         Operation::Head(_) => "HEAD",
+        Operation::Handle(native::HandleOperation::Load) => "LOAD",
+        Operation::Handle(native::HandleOperation::Close) => "CLOSE",
         Operation::Put { .. } => "PUT",
         Operation::Delete { .. } => "DELETE",
         Operation::List { .. } => "LIST",

@@ -4,7 +4,8 @@
 //! Start at [`RdmaServer`] in `server`, which accepts connections and limits their memory. `login`
 //! authenticates a connection, and `session` dispatches its concurrent requests to `objects`,
 //! `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
-//! `body` receives the data of a PUT.
+//! `body` receives the data of a PUT. `handles` serves open objects, and `copies` holds those that
+//! clients read one-sidedly.
 //!
 //! [`token`] implements a second mode, in which requests arrive over HTTP and only their bodies use
 //! RDMA.
@@ -16,9 +17,13 @@ mod body;
 mod buckets;
 mod channel;
 mod context;
+mod copies;
 mod digest;
 mod encryption;
 mod follow_up;
+mod handle_limits;
+mod handle_table;
+mod handles;
 mod listing;
 mod login;
 mod memory;
@@ -31,12 +36,13 @@ pub mod token;
 mod uploads;
 mod users;
 
+pub use handle_limits::HandleLimits;
 pub use server::{RdmaServer, RdmaServerError, RdmaServerStatus};
 
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_ops::audit::AuditLog;
-use tenfour_ops::counters::RequestCounters;
+use tenfour_ops::counters::{HandleCounters, RequestCounters};
 use tenfour_rdma::{ListenEndpoint, Tunables};
 use tenfour_types::WireEncryption;
 
@@ -79,6 +85,8 @@ pub struct RdmaConfig {
     pub audit: AuditLog,
     /// Request metrics. By default, the server has its own counters.
     pub request_counters: Arc<RequestCounters>,
+    pub handle_limits: HandleLimits,
+    pub handle_counters: Arc<HandleCounters>,
 }
 
 impl RdmaConfig {
@@ -98,6 +106,8 @@ impl RdmaConfig {
             tunables: Tunables::default(),
             audit: AuditLog::default(),
             request_counters: Arc::default(),
+            handle_limits: HandleLimits::default(),
+            handle_counters: Arc::default(),
         }
     }
 }

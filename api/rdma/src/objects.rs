@@ -126,7 +126,7 @@ fn parse_version(version_selector: VersionSelector<'_>) -> Result<Option<Version
         .map_err(to_invalid_version_error)
 }
 
-fn build_read_request(
+pub(super) fn build_read_request(
     wire_read: Read,
     version_selector: VersionSelector<'_>,
     customer_key: Option<CustomerKey>,
@@ -173,7 +173,7 @@ fn build_read_request(
     })
 }
 
-fn object_info(
+pub(super) fn object_info(
     ObjectMetadata {
         manifest,
         attributes,
@@ -217,10 +217,15 @@ impl SessionContext {
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
-        match read_request
-            .head(&*self.shared.backend, access, &key)
-            .await?
-        {
+        let backend = &*self.shared.backend;
+        let outcome = match version_selector {
+            VersionSelector::Handle(id) => {
+                let version = self.handles.get(id, access.bucket(), key.as_str())?;
+                version.read(backend, &read_request).await?
+            }
+            _ => read_request.head(backend, access, &key).await?,
+        };
+        match outcome {
             ReadOutcome::NotModified(object_metadata) => Ok(Response::NotModified {
                 object: self.object_info_without_data(access, &object_metadata, None),
             }),
@@ -298,10 +303,15 @@ impl SessionContext {
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
-        let (requested_range, open_object) = match read_request
-            .get(&*self.shared.backend, access, &key)
-            .await?
-        {
+        let backend = &*self.shared.backend;
+        let outcome = match version_selector {
+            VersionSelector::Handle(id) => {
+                let version = self.handles.get(id, access.bucket(), key.as_str())?;
+                version.read(backend, &read_request).await?
+            }
+            _ => read_request.get(backend, access, &key).await?,
+        };
+        let (requested_range, open_object) = match outcome {
             ReadOutcome::NotModified(object_metadata) => {
                 return Ok((
                     Response::NotModified {

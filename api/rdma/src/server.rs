@@ -1,6 +1,8 @@
 //! The RDMA listener: limits connections, assigns memory to each client, and runs the sessions.
 
 use crate::context::ServerState;
+use crate::copies::Copies;
+use crate::handle_limits::HandleAccounts;
 use crate::login::{Authenticator, LoginError};
 use crate::memory::{ClientMemory, ClientMemoryManager, user_share_units};
 use crate::session::{Session, wait_for_stop};
@@ -97,6 +99,15 @@ impl RdmaServer {
             key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
             users: ConnectedUsers::new(user_share_units(memory_manager.shared_domain.pool())),
+            handle_accounts: HandleAccounts::new(
+                config.handle_limits,
+                config.handle_counters.clone(),
+            ),
+            copies: Copies::new(
+                config.handle_limits.loaded_bytes,
+                memory_manager.shared_domain.pool().clone(),
+                config.handle_counters.clone(),
+            ),
             idle_timeout: config.idle_timeout,
             shutdown_timeout: config.shutdown_timeout,
             audit: config.audit.clone(),
@@ -157,6 +168,8 @@ impl RdmaServer {
         let (stop_sender, stop_receiver) = watch::channel(false);
         let (config_sender, config_updates) = watch::channel(shared.backend.config());
         let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), config_sender));
+        let handle_accounts = shared.handle_accounts.clone();
+        let usage_reporter = tokio::spawn(handle_accounts.report_usage(shared.backend.clone()));
         let (incoming_sender, mut incoming_receiver) = mpsc::channel(1);
         let mut accept_tasks = JoinSet::new();
         for listener in listeners {
@@ -206,6 +219,7 @@ impl RdmaServer {
         let _ = stop_sender.send(true);
         while sessions.join_next().await.is_some() {}
         config_watcher.abort();
+        usage_reporter.abort();
     }
 }
 

@@ -7,6 +7,7 @@
 use crate::channel::MessageSender;
 use crate::context::{FinalWrite, RequestState, ServerState, SessionContext, SlotRequest};
 use crate::follow_up::{FollowUp, FollowUpKind};
+use crate::handle_table::HandleTable;
 use crate::login::{Client, expired_token_error};
 use crate::memory::{ClientAllocator, ClientMemory};
 use crate::slots::Slots;
@@ -126,6 +127,7 @@ impl Session {
             accepts_crc64,
             part_list_permits: Semaphore::new(super::uploads::CONCURRENT_PART_LISTS_MAX),
             slots,
+            handles: HandleTable::default(),
             in_flight: Mutex::default(),
             user_connection,
         };
@@ -148,10 +150,14 @@ impl Session {
         config_updates: watch::Receiver<Arc<Config>>,
     ) {
         let connection_id = self.context.sender.connection.id();
+        let mut review_task = JoinSet::new();
+        review_task.spawn(self.context.clone().review_handles(config_updates.clone()));
         let end_reason = self.serve(stop_receiver, config_updates).await;
+        review_task.shutdown().await;
         // Abort running requests. A metadata commit that was already sent is not affected, since it
         // runs in its own task.
         self.tasks.shutdown().await;
+        self.context.handles.clear();
         match end_reason {
             SessionEnd::Terminated(error) => {
                 tracing::info!(
@@ -316,6 +322,7 @@ impl Session {
                 Entry::Vacant(entry) => entry.insert(follow_up_sender),
             };
         }
+        self.context.close_handle_if_requested(&request);
         let context = self.context.clone();
         let is_stopping = self.is_stopping;
         let task = async move {
@@ -392,6 +399,9 @@ impl SessionContext {
             );
         }
         let (bucket, version_selector) = VersionSelector::split(&bucket);
+        if let Err(error) = super::handles::validate_selector(version_selector, &operation) {
+            return (Err(error), None);
+        }
         let access = match super::objects::access_request(self, bucket, expected_owner.as_deref()) {
             Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
             Err(error) => return (Err(error), None),
@@ -404,8 +414,14 @@ impl SessionContext {
                 let request = (read, destination, uses_crc64);
                 return Box::pin(self.get(&access, (&key, version_selector), request, state)).await;
             }
-            Operation::Head(read) => {
-                Box::pin(self.head(&access, (&key, version_selector), read, state)).await
+            Operation::Head(read) => match version_selector {
+                VersionSelector::Open(version) => {
+                    Box::pin(self.open_handle(&access, (&key, version), read, state)).await
+                }
+                _ => Box::pin(self.head(&access, (&key, version_selector), read, state)).await,
+            },
+            Operation::Handle(operation) => {
+                Box::pin(self.handle_operation(&access, (&key, version_selector), operation)).await
             }
             Operation::Put {
                 headers,

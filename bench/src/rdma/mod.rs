@@ -9,6 +9,7 @@
 //! GET ends when the data is in memory and fully verified. Servers and clients are event-driven;
 //! nothing busy-polls.
 
+mod open;
 mod report;
 
 use super::gateway::{BenchGateway, GatewayArguments};
@@ -61,6 +62,10 @@ pub struct RdmaArguments {
     /// Measure only GETs, of a data set of this size that was stored and read twice before.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
+    /// Measure reads of random ranges of one open object of this size, such as 256MiB: by request,
+    /// one-sided, over HTTP, and by memcpy. --sizes are the lengths of the ranges.
+    #[arg(long, value_name = "SIZE", conflicts_with = "set")]
+    open: Option<ByteSize>,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -96,6 +101,17 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     }
     let gateway = BenchGateway::find(&arguments.gateway)?;
     gateway.require_rdma()?;
+    if let Some(object_size) = arguments.open {
+        let arguments = open::OpenArguments {
+            object_size,
+            sizes: &arguments.sizes,
+            concurrency: &arguments.concurrency,
+            seconds: arguments.seconds,
+            rounds: arguments.rounds,
+            json: arguments.json.as_deref(),
+        };
+        return open::run(&arguments, &gateway).await;
+    }
     let transports = connect_transports(&arguments, &gateway).await?;
     let bench = Bench {
         arguments: &arguments,

@@ -22,7 +22,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// and links never corrupt data, so in a simulation this message indicates a bug.
 const CORRUPTION_LOG: &str = "shards arrived damaged but are intact";
 
-const SCENARIOS: [BugScenario; 17] = [
+const SCENARIOS: [BugScenario; 19] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --faults blackout",
@@ -133,6 +133,18 @@ const SCENARIOS: [BugScenario; 17] = [
         Bug::LostShardIsZero,
         "--plain --load-s 1 --bytes-max 100KiB --nodes 3 --faults kill@4:400+500",
         &["I3"],
+    ),
+    // Several versions of one size are loaded, and all are read afterwards.
+    (
+        Bug::LoadedCopyReused,
+        "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
+        &["I3"],
+    ),
+    // A bucket policy stops allowing reads of objects that are open.
+    (
+        Bug::HandleOutlivesRight,
+        "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
+        &["I12"],
     ),
 ];
 

@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
 const PORT: u16 = 9000;
+/// The port on which gateways serve the native protocol.
+const RDMA_PORT: u16 = 9100;
 /// File with the `[cluster]` section that all configurations share.
 const CLUSTER_SECTION_FILE: &str = "/common/cluster.toml";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -181,6 +183,13 @@ impl Cluster {
             .collect()
     }
 
+    /// Returns the gateways' endpoints for the native protocol.
+    pub fn rdma_endpoints(&self) -> Vec<String> {
+        self.machines_of(Role::Gateway)
+            .map(|machine| format!("tcp:{}", address(machine, RDMA_PORT)))
+            .collect()
+    }
+
     /// Returns the machine's directory. The final disk check finds the nodes' directories by their
     /// `node-` prefix.
     pub fn dir(&self, machine: Machine) -> String {
@@ -294,9 +303,11 @@ impl Cluster {
                 "name = \"gateway-{id}\"\nlisten = \"{listen_address}\"\nfabric = \"tcp\"\npool = \
                  \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \
                  \"0s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
-                 \"/common/master.key\"\nencrypt = {}\n",
+                 \"/common/master.key\"\nencrypt = {}\nrdma_listen = [\"tcp:{}\"]\n\
+                 rdma_memory = \"32MiB\"\nrdma_token_memory = \"0B\"\n",
                 expiry::DAY.as_secs(),
-                id % 2 == 1
+                id % 2 == 1,
+                address(machine, RDMA_PORT)
             ),
         };
         write_private_text(

@@ -18,6 +18,7 @@ use tenfour_chaos::checks::replicas::ElectionMonitor;
 use tenfour_chaos::checks::{self, Violation};
 use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
 use tenfour_chaos::load::expiry;
+use tenfour_chaos::load::handles;
 use tenfour_chaos::load::history::Record;
 use tenfour_chaos::load::permissions;
 use tenfour_chaos::load::sent::VersionRegistry;
@@ -108,9 +109,19 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         expiry::put_lifecycle_rule(&address).await?;
         lifecycle_day_task.spawn_local(expiry::advance_days(metadata.clone()));
     }
-    let mut permission_tasks = JoinSet::new();
+    let (mut permission_tasks, mut handle_tasks) = (JoinSet::new(), JoinSet::new());
     if options.use_versioned_bucket {
         let gateway_endpoints = || cluster.endpoints();
+        let addresses = gateway_endpoints()
+            .into_iter()
+            .zip(cluster.rdma_endpoints());
+        handle_tasks.spawn_local(handles::run(
+            metadata.clone(),
+            addresses.collect(),
+            journal.clone(),
+            seed,
+            load_end,
+        ));
         permission_tasks.spawn_local(permissions::run(
             metadata.clone(),
             gateway_endpoints(),
@@ -139,6 +150,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // Wait for permission changes in flight. Gateways may already enforce such a change before the
     // history records it.
     permission_tasks.join_all().await;
+    let handle_reports = handle_tasks.join_all().await;
     kernel::trace_message("all faults have ended; reading everything back");
     // An object's age depends on the clock of the gateway that stored it, so expiry times can be
     // predicted only if no clock was skewed.
@@ -153,6 +165,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
     violations.extend(check_history());
     violations.extend(election_task.await?.violations);
+    for report in handle_reports {
+        violations.extend(report.into_violations(!faults.is_empty()));
+    }
     violations.extend(
         injection_errors
             .iter()

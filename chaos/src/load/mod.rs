@@ -2,6 +2,7 @@
 
 pub mod endpoint;
 pub mod expiry;
+pub mod handles;
 pub mod history;
 pub mod permissions;
 pub mod retrying;

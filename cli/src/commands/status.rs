@@ -139,6 +139,9 @@ impl Report {
         for line in garbage::describe_waits(status) {
             session.print(line);
         }
+        for line in tenfour_report::handles::to_text(status) {
+            session.print(line);
+        }
         session.print(backups::to_text(&overview.backups));
         session.print(scrub::to_text(&scrub::sum(status)));
         session.print(overview.remaining_moves.to_text());

@@ -142,6 +142,27 @@ fn rdma_bench_compares_with_http() {
             }
         }
     }
+    let open_args = [
+        "rdma", "--data", &data_dir, "--fabric", "shm", "--open", "2MiB",
+    ];
+    let brief_args = [
+        "--sizes",
+        "4KiB",
+        "--seconds",
+        "1",
+        "--rounds",
+        "1",
+        "--json",
+        &json_path_arg,
+    ];
+    let stdout = run_bench_expecting_success(&[open_args.as_slice(), &brief_args].concat());
+    let results = read_results(&json_path);
+    let rows = results["rows"].as_array().expect("rows");
+    for method in ["memcpy", "http, GET", "shm, request", "shm, one-sided copy"] {
+        let is_measured =
+            |row: &serde_json::Value| row["method"] == method && row["p50_us"].as_f64() > Some(0.0);
+        assert!(rows.iter().any(is_measured), "{method}: {stdout}");
+    }
     // Pass the endpoints explicitly, as for a remote gateway.
     let endpoint = format!("tcp:{rdma_address}");
     let credential_args = [

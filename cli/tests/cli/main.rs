@@ -8,6 +8,7 @@ mod fabric;
 mod faults;
 mod full;
 mod growth;
+mod handles;
 mod heal;
 mod host_names;
 mod join;

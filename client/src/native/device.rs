@@ -88,6 +88,16 @@ impl DeviceRegion {
         self.range.is_empty()
     }
 
+    pub(super) fn check_writable(&self) -> Result<(), Error> {
+        if self.shared.memory.is_writable() {
+            Ok(())
+        } else {
+            Err(Error::Buffer(
+                "cannot read an object into read-only GPU memory",
+            ))
+        }
+    }
+
     /// Returns a subrange, or `None` if `range` is out of bounds.
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {
         let start = self.range.start.checked_add(range.start)?;
@@ -156,11 +166,7 @@ impl Client {
         dest: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Got, Error> {
-        if !dest.shared.memory.is_writable() {
-            return Err(Error::Buffer(
-                "cannot read an object into read-only GPU memory",
-            ));
-        }
+        dest.check_writable()?;
         let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
             let result = match self.route().await {
@@ -304,7 +310,7 @@ impl Client {
             .map(Some)
     }
 
-    async fn get_to_device_once(
+    pub(super) async fn get_to_device_once(
         &self,
         route: &Route<'_>,
         bucket_and_key: (&str, &str),

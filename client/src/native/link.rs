@@ -19,6 +19,7 @@ use rand::RngExt as _;
 use rand::rand_core::UnwrapErr;
 use rand::rngs::SysRng;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tenfour_rdma::{
@@ -81,6 +82,16 @@ impl RequestGrants {
     }
 }
 
+/// Sets a loaded copy's withdrawal flag when dropped: when the gateway withdraws the copy, the handle
+/// is closed, or the connection ends.
+pub(super) struct CopyGuard(pub(super) Arc<AtomicBool>);
+
+impl Drop for CopyGuard {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Release);
+    }
+}
+
 /// A request that failed before it was sent, with its grants.
 pub(super) struct UnsentRequest {
     pub(super) failure: Failure,
@@ -117,6 +128,8 @@ pub(super) struct LinkState {
     pub(super) is_stopping: bool,
     /// Time at which the current series of consecutive `ServiceUnavailable` responses started.
     pub(super) unavailable_since: Option<Instant>,
+    /// The loaded copies that may be read one-sidedly, by handle.
+    pub(super) loaded_copies: HashMap<u64, CopyGuard>,
     last_request_id: u32,
 }
 

@@ -36,6 +36,7 @@ mod config;
 mod device;
 mod digest;
 mod error;
+mod handle;
 mod host;
 mod http;
 mod link;
@@ -54,6 +55,7 @@ pub use config::{
 };
 pub use device::DeviceRegion;
 pub use error::{Error, NotConnected};
+pub use handle::{ObjectHandle, OpenOptions, ReadMode};
 pub use host::HostMemoryCounters;
 pub use http::headers::parse_etag;
 pub use results::{Bucket, Completed, Deleted, Got, Head, Listed, ListedVersions, Served, Stored};

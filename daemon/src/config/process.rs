@@ -246,6 +246,15 @@ pub struct GatewayFile {
     /// CPU time, and detects corruption but not tampering.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_trusted_network: bool,
+    /// Maximum number of handles that one user may have open on this gateway.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handles_per_user: Option<u64>,
+    /// Maximum total size of the objects behind one user's handles.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pinned_per_user: Option<ByteSize>,
+    /// Memory for the open objects that clients read one-sidedly; 0 disables such reads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub one_sided_memory: Option<ByteSize>,
     /// Maximum number of concurrent HTTP connections.
     #[serde(default = "defaults::connections")]
     pub connections_max: usize,

@@ -421,7 +421,10 @@ impl MetricsPage {
                     );
                 }
                 // These values can decrease, so they are gauges.
-                None if name == "cache_bytes" || name.starts_with("master_key_") => {
+                None if name == "cache_bytes"
+                    || name.starts_with("open_")
+                    || name.starts_with("master_key_") =>
+                {
                     self.add_gauges(&format!("gateway_{name}"), help, scaled_samples(1.0));
                 }
                 None => self.add_counters(&format!("gateway_{name}"), help, scaled_samples(1.0)),

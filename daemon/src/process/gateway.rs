@@ -25,7 +25,7 @@ use std::time::Duration;
 use tenfour_admin::AdminConfig;
 use tenfour_admin::commands::Commands;
 use tenfour_api_rdma::token::TokenConfig;
-use tenfour_api_rdma::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig, RdmaServer};
+use tenfour_api_rdma::{CLIENT_MEMORY_BYTES_MIN, HandleLimits, RdmaConfig, RdmaServer};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::ConfigScope;
@@ -217,6 +217,7 @@ async fn open_listeners(
                 RdmaConfig {
                     audit: audit_log,
                     request_counters,
+                    handle_counters: gateway.counters().handles.clone(),
                     ..config
                 },
             )
@@ -408,6 +409,7 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     if file.rdma_listen.is_empty() {
         return Ok(None);
     }
+    let defaults = HandleLimits::default();
     Ok(Some(RdmaConfig {
         region: file.region.clone(),
         memory_bytes: file
@@ -416,6 +418,15 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
             .saturating_sub(token_memory_bytes(file)?),
         encryption: file.rdma_encryption,
         trusts_network: file.rdma_trusted_network,
+        handle_limits: HandleLimits {
+            handles_per_user: file.handles_per_user.unwrap_or(defaults.handles_per_user),
+            pinned_bytes_per_user: file
+                .pinned_per_user
+                .map_or(defaults.pinned_bytes_per_user, |size| size.0),
+            loaded_bytes: file
+                .one_sided_memory
+                .map_or(defaults.loaded_bytes, |size| size.0),
+        },
         ..RdmaConfig::new(
             Fabric::Auto
                 .listen_endpoints(&file.rdma_listen)

@@ -33,6 +33,7 @@ pub(super) fn limit_to_packages(
 }
 
 /// Whether an object is encrypted, and its data key if known.
+#[derive(Clone)]
 pub(super) enum KeyState {
     Unencrypted,
     /// Encrypted, and no key has been provided.

@@ -5,28 +5,55 @@
 //! replaced or deleted since the ticket was taken. A client may read for hours, so one ticket could
 //! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
 //! new one, which is safe as long as the version is still current. Once the version is replaced,
-//! the last ticket is kept for a limited time.
+//! the last ticket is kept: for a limited time by a GET, and until it is closed by a handle.
+//!
+//! A new ticket protects only the data's current location, and repacking and restriping move the
+//! data of a current version. Each renewal therefore starts a new *generation*, in which readers
+//! look their segments up again.
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use tenfour_metadata_client::api::IndexResponse;
+use tenfour_metadata_client::api::{IndexResponse, Segment};
 use tenfour_metadata_client::{MetadataError, ReadTicket};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// Keeps a version readable until dropped.
+/// Keeps a version readable for one reader, until dropped.
 pub(super) struct VersionPin {
     /// The initial ticket, held here until the first bytes are delivered.
     ticket: Option<ReadTicket>,
-    renewal: Option<Renewal>,
+    renewal: Option<Arc<Renewal>>,
+    initial_generation: u64,
+    /// The generation at the last call of `take_renewed`.
+    seen_generation: u64,
+    last_retry_offset: Option<u64>,
 }
 
-struct Renewal {
+/// Holds and renews a ticket until dropped.
+pub(super) struct Renewal {
     task: JoinHandle<()>,
-    /// Set by the task before it releases a ticket.
-    is_renewed: Arc<AtomicBool>,
+    location: Arc<Mutex<Location>>,
+}
+
+/// Where the current ticket protects the version's data.
+#[derive(Default)]
+struct Location {
+    generation: u64,
+    /// For a handle, the segments that were looked up in this generation, by object offset.
+    segments: Option<BTreeMap<u64, Segment>>,
+}
+
+impl Location {
+    fn add_segments<'a>(&mut self, new_segments: impl IntoIterator<Item = &'a Segment>) {
+        if let Some(segments) = &mut self.segments {
+            for segment in new_segments {
+                segments.insert(segment.object_offset, segment.clone());
+            }
+        }
+    }
 }
 
 impl VersionPin {
@@ -34,6 +61,21 @@ impl VersionPin {
         Self {
             ticket: Some(ticket),
             renewal: None,
+            initial_generation: 0,
+            seen_generation: 0,
+            last_retry_offset: None,
+        }
+    }
+
+    /// Creates the pin for a read through a handle.
+    pub(super) fn sharing(renewal: &Arc<Renewal>) -> Self {
+        let generation = renewal.location.lock().generation;
+        Self {
+            ticket: None,
+            renewal: Some(renewal.clone()),
+            initial_generation: generation,
+            seen_generation: generation,
+            last_retry_offset: None,
         }
     }
 
@@ -49,31 +91,101 @@ impl VersionPin {
         if let Some(ticket) = self.ticket.take()
             && has_more_data
         {
-            let is_renewed = Arc::<AtomicBool>::default();
-            let task = tokio::spawn(renew_while_current(
-                gateway.clone(),
-                object.clone(),
-                ticket,
-                is_renewed.clone(),
-            ));
-            self.renewal = Some(Renewal { task, is_renewed });
+            self.renewal = Some(Renewal::start(gateway, object, ticket, Location::default()));
         }
     }
 
-    /// Whether the ticket was renewed since the last call. A new ticket pins only the data's current
-    /// location, and the version may have been restriped since it was looked up.
-    pub(super) fn take_renewed(&self) -> bool {
-        self.renewal
-            .as_ref()
-            .is_some_and(|renewal| renewal.is_renewed.swap(false, Ordering::AcqRel))
+    /// Hands the initial ticket to a handle. Returns `None` if data has already been delivered.
+    pub(super) fn renew_for_handle(
+        &mut self,
+        gateway: &Gateway,
+        object: &ObjectVersion,
+        segments: &VecDeque<Segment>,
+    ) -> Option<Arc<Renewal>> {
+        let ticket = self.ticket.take()?;
+        let mut location = Location {
+            generation: 0,
+            segments: Some(BTreeMap::new()),
+        };
+        location.add_segments(segments);
+        Some(Renewal::start(gateway, object, ticket, location))
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        let renewal = self.renewal.as_ref();
+        renewal.map_or(0, |renewal| renewal.location.lock().generation)
+    }
+
+    /// Whether the ticket was renewed since the last call.
+    pub(super) fn take_renewed(&mut self) -> bool {
+        let generation = self.generation();
+        std::mem::replace(&mut self.seen_generation, generation) != generation
+    }
+
+    /// Whether a failed fetch at `offset` is worth repeating after a new lookup. That is so once
+    /// for each offset, if the ticket was renewed during the read.
+    pub(super) fn take_retry(&mut self, offset: u64) -> bool {
+        self.generation() != self.initial_generation
+            && self.last_retry_offset.replace(offset) != Some(offset)
+    }
+
+    /// Returns the range whose segments to look up. A handle looks further ahead, for later reads.
+    pub(super) fn lookup_range(&self, (start, end): (u64, u64)) -> (u64, u64) {
+        let is_handle = |renewal: &Arc<Renewal>| renewal.location.lock().segments.is_some();
+        if self.renewal.as_ref().is_some_and(is_handle) {
+            (start, u64::MAX)
+        } else {
+            (start, end)
+        }
+    }
+
+    /// Returns the segments of `range` that a handle knows, if they include the first byte.
+    pub(super) fn cached_segments(&self, (start, end): (u64, u64)) -> Option<VecDeque<Segment>> {
+        let location = self.renewal.as_ref()?.location.lock();
+        let segments = location.segments.as_ref()?;
+        let (first_offset, first) = segments.range(..=start).next_back()?;
+        (start < end && start < first_offset + u64::from(first.extent.bytes)).then(|| {
+            let in_range = segments.range(*first_offset..end);
+            in_range.map(|(_, segment)| segment.clone()).collect()
+        })
+    }
+
+    /// Keeps a handle's segments, unless the ticket was renewed since their lookup started in
+    /// `generation`.
+    pub(super) fn cache_segments<'a>(
+        &self,
+        generation: u64,
+        segments: impl IntoIterator<Item = &'a Segment>,
+    ) {
+        if let Some(renewal) = &self.renewal {
+            let mut location = renewal.location.lock();
+            if location.generation == generation {
+                location.add_segments(segments);
+            }
+        }
     }
 }
 
-impl Drop for VersionPin {
+impl Renewal {
+    fn start(
+        gateway: &Gateway,
+        object: &ObjectVersion,
+        ticket: ReadTicket,
+        location: Location,
+    ) -> Arc<Self> {
+        let location = Arc::new(Mutex::new(location));
+        let renewal =
+            renew_while_current(gateway.clone(), object.clone(), ticket, location.clone());
+        Arc::new(Self {
+            task: tokio::spawn(renewal),
+            location,
+        })
+    }
+}
+
+impl Drop for Renewal {
     fn drop(&mut self) {
-        if let Some(renewal) = &self.renewal {
-            renewal.task.abort();
-        }
+        self.task.abort();
     }
 }
 
@@ -81,18 +193,29 @@ async fn renew_while_current(
     gateway: Gateway,
     object: ObjectVersion,
     mut ticket: ReadTicket,
-    is_renewed: Arc<AtomicBool>,
+    location: Arc<Mutex<Location>>,
 ) {
+    let is_handle = location.lock().segments.is_some();
+    let range = is_handle.then_some((0, u64::MAX));
     loop {
-        sleep(gateway.shared.read_renewal_interval).await;
-        match renew_ticket(&gateway, &object).await {
-            Ok(Some(new_ticket)) => {
-                is_renewed.store(true, Ordering::Release);
+        // The jitter spreads out the renewals of handles that were opened together.
+        let interval = gateway.shared.read_renewal_interval;
+        sleep(interval.mul_f64(rand::random_range(0.5..1.0))).await;
+        // Boxed, so that the task of an idle handle stays small.
+        match Box::pin(renew_ticket(&gateway, &object, range)).await {
+            Ok(Some((new_ticket, segments))) => {
+                let mut location = location.lock();
+                location.generation += 1;
+                location.segments = is_handle.then(BTreeMap::new);
+                location.add_segments(&segments);
                 ticket = new_ticket;
             }
             Ok(None) => break,
             Err(error) => tracing::debug!(%error, "failed to renew a read ticket; will retry"),
         }
+    }
+    if is_handle {
+        std::future::pending::<()>().await;
     }
     sleep(gateway.shared.replaced_read_timeout).await;
     tracing::info!(
@@ -102,23 +225,22 @@ async fn renew_while_current(
     drop(ticket);
 }
 
-/// Takes a new ticket. Returns `None` if the version has already been replaced or deleted.
+/// Takes a new ticket, and returns it with the first segments of `range`. Returns `None` if the
+/// version has already been replaced or deleted.
 async fn renew_ticket(
     gateway: &Gateway,
-    object_version: &ObjectVersion,
-) -> Result<Option<ReadTicket>, MetadataError> {
+    object: &ObjectVersion,
+    range: Option<(u64, u64)>,
+) -> Result<Option<(ReadTicket, Vec<Segment>)>, MetadataError> {
     let lease = gateway.lease();
     let (response, ticket) = gateway
         .single_flight
-        .query(
-            &lease,
-            object_version.group,
-            object_version.manifest_query(),
-        )
+        .query(&lease, object.group, object.manifest_query(range))
         .await?;
-    let is_current = matches!(
-        response.response,
-        IndexResponse::Object(Some(view)) if view.manifest.version == object_version.version_command_id
-    );
-    Ok(is_current.then_some(ticket))
+    Ok(match response.response {
+        IndexResponse::Object(Some(view)) if view.manifest.version == object.version_command_id => {
+            Some((ticket, view.segments))
+        }
+        _ => None,
+    })
 }

@@ -33,9 +33,10 @@ impl ObjectVersion {
         }
     }
 
-    /// Builds a query for the version's manifest, to check that it still exists.
-    pub(super) fn manifest_query(&self) -> IndexQuery {
-        let (bucket, key, range) = (self.bucket, self.key.clone(), None);
+    /// Builds a query for the version's manifest, to check that it still exists, and for the first
+    /// segments of `range`.
+    pub(super) fn manifest_query(&self, range: Option<(u64, u64)>) -> IndexQuery {
+        let (bucket, key) = (self.bucket, self.key.clone());
         match self.version_id {
             None => IndexQuery::Object { bucket, key, range },
             Some(version_id) => IndexQuery::Version {

@@ -40,6 +40,7 @@ mod native_cluster;
 mod native_customer_keys;
 mod native_encryption;
 mod native_front;
+mod native_handles;
 mod native_versions;
 mod pipeline;
 mod settings_limits;

@@ -23,6 +23,7 @@ use tenfour_metadata_client::api::cluster::{
     ClusterStatus, GcProgress, Locations, OfflineDisk, RebalanceRate, Rebalancing, RepairProgress,
     ScrubProgress, Splits,
 };
+use tenfour_metadata_client::api::handles::HandleUsage;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Config};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
@@ -30,6 +31,9 @@ use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ConfigVersion, DiskId, Epoch, LeaseId, NodeId};
 use tokio::sync::{Notify, watch};
+
+/// Time after which a gateway's report of its handles is dropped. Gateways report every two seconds.
+const HANDLE_REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The decoded state of group 0 at one log index.
 pub(super) struct ClusterView {
@@ -83,6 +87,8 @@ pub(super) struct Cluster {
     /// When each lease's holder last sent a heartbeat or, if it has sent none, when this leader
     /// first saw the lease. Leader only.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
+    /// Each gateway's last report of its handles, with the time of its arrival.
+    handle_reports: Mutex<BTreeMap<String, (Instant, HandleUsage)>>,
     /// Cluster-wide repair throughput. Leader only.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
@@ -110,6 +116,7 @@ impl Cluster {
             versions,
             heartbeats,
             lease_heartbeats,
+            handle_reports: Mutex::default(),
             repair_rate,
             suspect_after,
             out_after,
@@ -215,6 +222,14 @@ impl Cluster {
                 }
                 ClusterResponse::LeaseAlive(is_alive)
             }
+            ClusterQuery::ReportHandles { gateway, usage } => {
+                let mut reports = self.handle_reports.lock();
+                reports.insert(gateway, (Instant::now(), usage));
+                reports.retain(|_, (time, usage)| {
+                    usage.handles > 0 && time.elapsed() < HANDLE_REPORT_TTL
+                });
+                ClusterResponse::HandlesReported
+            }
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster else {
                     return Err(TableError::Store(
@@ -269,6 +284,7 @@ impl Cluster {
                         .map(|(node, heartbeat)| (*node, heartbeat.metrics.clone()))
                         .collect(),
                     node_out_after_ms: Some(self.out_after.unwrap_or_default().as_millis() as u64),
+                    handles: self.recent_handle_reports(),
                 })
             }
         })
@@ -279,6 +295,15 @@ impl Cluster {
         lease_heartbeats
             .iter()
             .map(|(lease, last_seen)| (*lease, last_seen.elapsed().as_millis() as u64))
+            .collect()
+    }
+
+    fn recent_handle_reports(&self) -> BTreeMap<String, HandleUsage> {
+        let reports = self.handle_reports.lock();
+        reports
+            .iter()
+            .filter(|(_, (time, _))| time.elapsed() < HANDLE_REPORT_TTL)
+            .map(|(gateway, (_, usage))| (gateway.clone(), usage.clone()))
             .collect()
     }
 

@@ -12,6 +12,7 @@ mod allocator;
 mod buffer;
 mod counters;
 mod device;
+mod export;
 mod host;
 mod mapping;
 mod pages;
@@ -23,6 +24,7 @@ pub(crate) use buffer::Keepalive;
 pub use buffer::{Buffer, Frozen};
 pub use counters::HostCounters;
 pub use device::{DeviceMemory, DeviceRegion};
+pub use export::{Export, ExportBuffer};
 pub(crate) use host::AdoptedMemory;
 #[cfg(feature = "verbs")]
 pub(crate) use host::DmaBuf;

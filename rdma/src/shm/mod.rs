@@ -34,6 +34,7 @@
 mod control;
 pub(crate) mod descriptor;
 mod eventfd;
+mod exports;
 mod initiator;
 mod peer;
 mod reactor;
@@ -42,6 +43,7 @@ mod tests;
 
 use crate::engine::send_queue::Operation;
 use crate::engine::{QueuePair, ShutdownSignal};
+use crate::setup::Role;
 use crate::{ConnectionError, OperationError};
 use control::{ControlWord, OwnControl, PeerControl};
 use eventfd::{Doorbell, WakeEvent};
@@ -49,7 +51,8 @@ use initiator::RingProducer;
 use parking_lot::Mutex;
 use peer::PeerMapping;
 pub(crate) use setup::{ExportedFds, accept, bind, connect, read_request, write_reject};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::collections::VecDeque;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tokio::net::UnixStream;
@@ -66,8 +69,10 @@ pub(crate) struct ShmLink {
     wake_event: WakeEvent,
     /// Wakes the peer's reactor.
     doorbell: Doorbell,
-    /// Used only to detect the peer's hangup.
+    /// Carries exports, and detects the peer's hangup.
     socket: UnixStream,
+    /// Exports that wait to be mapped, by token. `None` at the accepting end, which takes none.
+    received_exports: Mutex<Option<VecDeque<(u64, OwnedFd)>>>,
     ring: Mutex<RingProducer>,
     /// Number of our operations whose completions we have processed.
     reaped_count: AtomicU64,
@@ -83,6 +88,7 @@ impl ShmLink {
         wake_event: WakeEvent,
         peer_resources: setup::PeerResources,
         socket: UnixStream,
+        role: Role,
     ) -> Arc<Self> {
         let setup::PeerResources {
             control,
@@ -98,6 +104,7 @@ impl ShmLink {
             wake_event,
             doorbell,
             socket,
+            received_exports: Mutex::new(matches!(role, Role::Initiator).then(VecDeque::new)),
             ring: Mutex::default(),
             reaped_count: AtomicU64::new(0),
             quarantine: Mutex::default(),

@@ -1,7 +1,8 @@
-//! A read-only mapping of a peer's memory. It is accessed by bounds-checked copies, never by
+//! A read-only mapping of a peer's memory. A pool is accessed by bounds-checked copies, never by
 //! reference.
 
 use crate::memory::REQUIRED_SEALS;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{fcntl_get_seals, fstat, fstatfs};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
@@ -106,6 +107,16 @@ impl PeerMapping {
         true
     }
 
+    /// Returns the bytes of an export. Maps all pages now, so that reads do not fault.
+    pub(super) fn into_immutable_bytes(self) -> Bytes {
+        let advice = Advice::LinuxPopulateRead;
+        // SAFETY: the range is this mapping, and the advice changes no contents.
+        if let Err(error) = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, advice) } {
+            tracing::debug!(%error, "failed to prefault an shm peer's export");
+        }
+        Bytes::from_owner(ExportMapping(self))
+    }
+
     fn release_pages(&self) {
         // SAFETY: the range is this mapping. It is shared and read-only, so dropping its pages
         // loses nothing; the next access maps them again.
@@ -114,6 +125,17 @@ impl PeerMapping {
         if let Err(error) = result {
             tracing::debug!(%error, "failed to release the resident pages of an shm peer's memory");
         }
+    }
+}
+
+struct ExportMapping(PeerMapping);
+
+impl AsRef<[u8]> for ExportMapping {
+    fn as_ref(&self) -> &[u8] {
+        // SAFETY: the mapping lives as long as `self`, and is sealed against shrinking and against
+        // new writers. Its creator, an authenticated peer, never writes to an export that it has
+        // sent.
+        unsafe { std::slice::from_raw_parts(self.0.base.as_ptr(), self.0.bytes) }
     }
 }
 

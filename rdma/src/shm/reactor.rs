@@ -16,6 +16,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Instant;
+use tokio::io::Interest;
 
 /// Number of bytes to copy before the task notifies the peer of its completions and yields.
 const BYTES_PER_YIELD: usize = 512 << 10;
@@ -356,15 +357,17 @@ impl<'a> Reactor<'a> {
 }
 
 /// Resolves when the peer has died or dropped the connection. The kernel closes a dead process's
-/// socket only after unmapping its memory, so the peer can no longer be copying. No data is
-/// expected after setup, and any that arrives is ignored.
+/// socket only after unmapping its memory, so the peer can no longer be copying. Meanwhile,
+/// receives the peer's exports.
 async fn wait_for_hangup(link: &ShmLink) {
-    let mut buffer = [0; 64];
     loop {
         if link.socket.readable().await.is_err() {
             return;
         }
-        match link.socket.try_read(&mut buffer) {
+        match link
+            .socket
+            .try_io(Interest::READABLE, || link.receive_export())
+        {
             Ok(0) => return,
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

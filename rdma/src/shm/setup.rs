@@ -71,7 +71,7 @@ pub(crate) async fn connect(
     let request_bytes = request
         .encode(&session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    send_setup(
+    send_with_fds(
         &socket,
         &request_bytes,
         &[
@@ -93,6 +93,7 @@ pub(crate) async fn connect(
         wake_event,
         peer_resources,
         socket,
+        Role::Initiator,
     ))
 }
 
@@ -134,7 +135,7 @@ pub(crate) async fn accept(
     let response_bytes = response
         .encode(&session.key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    send_setup(
+    send_with_fds(
         &socket,
         &response_bytes,
         &[
@@ -154,6 +155,7 @@ pub(crate) async fn accept(
         wake_event,
         peer_resources,
         socket,
+        Role::Acceptor,
     ))
 }
 
@@ -172,7 +174,7 @@ pub(crate) async fn write_reject(
     let bytes = setup
         .encode(key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    Ok(send_setup(socket, &bytes, &[]).await?)
+    Ok(send_with_fds(socket, &bytes, &[]).await?)
 }
 
 fn map_exported_fds(
@@ -195,11 +197,11 @@ fn map_exported_fds(
     })
 }
 
-/// Sends a setup message with the file descriptors attached to its first byte. A new socket's
-/// buffer always has space for the whole message.
-async fn send_setup(
+/// Sends a short message with the file descriptors attached to its first byte. The kernel sends so
+/// few bytes entirely or not at all.
+pub(super) async fn send_with_fds(
     socket: &UnixStream,
-    bytes: &[u8; SETUP_BYTES],
+    bytes: &[u8],
     exported_fds: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     let sent_bytes = socket

@@ -53,6 +53,7 @@ impl MaliciousPeer {
             WakeEvent::new().unwrap(),
             peer_resources,
             local_socket,
+            Role::Acceptor,
         );
         let config = DomainConfig::new(Provider::Shm, "liar", ClusterKey::generate(), 4096);
         let connection = Connection::new(OpenLink::new(

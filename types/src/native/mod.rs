@@ -13,8 +13,10 @@
 //! `docs/PROTOCOL.md`, section "S3 over RDMA", describes the message flow. This module does no I/O,
 //! and every decoder is a pure function of its input.
 
+pub mod block_table;
 pub mod buckets;
 pub mod frame;
+pub mod handles;
 pub mod login;
 pub mod request;
 pub mod response;
@@ -27,6 +29,7 @@ mod vectors;
 
 pub use digest::{crc64_digest, is_crc64_digest};
 pub use frame::{FrameError, HEADER_BYTES, Opener, Sealer};
+pub use handles::HandleOperation;
 pub use login::{Greeting, Login, LoginResponse, SessionKeys};
 pub use request::{
     Conditions, Content, CustomerKey, From, IfRange, NamedPart, Operation, Precondition, Range,

@@ -102,6 +102,7 @@ impl Request {
             Operation::Delete { .. }
             | Operation::List { .. }
             | Operation::CompleteUpload { .. }
+            | Operation::Handle(_)
             | Operation::AbortUpload { .. } => false,
         }
     }
@@ -178,6 +179,8 @@ pub enum Operation {
         read: Read,
         destination: Option<Remote>,
     },
+    /// Only for a gateway that has opened a handle in this session.
+    Handle(super::HandleOperation),
 }
 
 /// The range and conditions of a GET or HEAD.

@@ -48,6 +48,9 @@ pub enum ToClient {
         /// Never empty.
         entries: Vec<VersionEntry>,
     },
+    /// The client must stop one-sided reads through these handles, whose grants are about to be
+    /// revoked. A request shows whether a handle itself has ended.
+    Withdrawn { handles: Vec<u64> },
 }
 
 impl Wire for ToClient {
@@ -148,6 +151,16 @@ pub enum Response {
         /// The version id; `None` in an unversioned bucket.
         version: Option<String>,
     },
+    /// A handle was opened.
+    Opened { handle: u64, object: ObjectInfo },
+    /// A handle's object is ready for one-sided reads.
+    Loaded {
+        kind: super::block_table::TableKind,
+        seed: u64,
+        access: super::handles::CopyAccess,
+    },
+    /// A handle was closed, or had already ended.
+    Closed,
 }
 
 /// An object's metadata.

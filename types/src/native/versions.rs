@@ -5,7 +5,9 @@
 //! responds with `InvalidBucketName` and keeps the connection open.
 
 const VERSIONS_QUERY: &str = "versions";
-const VERSION_ID_QUERY: &str = "versionId=";
+const VERSION_ID_QUERY: &str = "versionId";
+const OPEN_QUERY: &str = "open";
+const HANDLE_QUERY: &str = "handle";
 
 /// Selects the object versions that a request applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -18,6 +20,10 @@ pub enum VersionSelector<'a> {
     ReportVersions,
     /// The version with this id.
     Id(&'a str),
+    /// With `Head`: opens a handle for the version with this id, or for the current one.
+    Open(Option<&'a str>),
+    /// The version that this handle of the session pins.
+    Handle(u64),
 }
 
 impl<'a> VersionSelector<'a> {
@@ -26,18 +32,27 @@ impl<'a> VersionSelector<'a> {
         match self {
             Self::None => bucket.to_owned(),
             Self::ReportVersions => format!("{bucket}?{VERSIONS_QUERY}"),
-            Self::Id(id) => format!("{bucket}?{VERSION_ID_QUERY}{id}"),
+            Self::Id(id) => format!("{bucket}?{VERSION_ID_QUERY}={id}"),
+            Self::Open(None) => format!("{bucket}?{OPEN_QUERY}"),
+            Self::Open(Some(id)) => format!("{bucket}?{OPEN_QUERY}={id}"),
+            Self::Handle(handle) => format!("{bucket}?{HANDLE_QUERY}={handle}"),
         }
     }
 
     /// Splits a bucket field into the bucket name and the selector. An unknown suffix is left in
     /// the name, so that name validation rejects it.
     pub fn split(bucket_field: &'a str) -> (&'a str, Self) {
-        let parse_query =
-            |(name, query): (&'a str, &'a str)| match query.strip_prefix(VERSION_ID_QUERY) {
-                Some(id) => Some((name, Self::Id(id))),
-                None => (query == VERSIONS_QUERY).then_some((name, Self::ReportVersions)),
+        let parse_query = |(name, query): (&'a str, &'a str)| {
+            let selector = match query.split_once('=') {
+                None if query == VERSIONS_QUERY => Self::ReportVersions,
+                None if query == OPEN_QUERY => Self::Open(None),
+                Some((VERSION_ID_QUERY, id)) => Self::Id(id),
+                Some((OPEN_QUERY, id)) => Self::Open(Some(id)),
+                Some((HANDLE_QUERY, handle)) => Self::Handle(handle.parse().ok()?),
+                _ => return None,
             };
+            Some((name, selector))
+        };
         bucket_field
             .split_once('?')
             .and_then(parse_query)
@@ -56,6 +71,9 @@ mod tests {
             VersionSelector::ReportVersions,
             VersionSelector::Id("null"),
             VersionSelector::Id(""),
+            VersionSelector::Open(None),
+            VersionSelector::Open(Some("null")),
+            VersionSelector::Handle(u64::MAX),
         ] {
             assert_eq!(
                 VersionSelector::split(&selector.append_to("photos")),

@@ -133,6 +133,7 @@ impl Operation {
             _ if is_bucket_request => Self::Other,
             native::Operation::Get { .. } | native::Operation::GetCrc64 { .. } => Self::GetObject,
             native::Operation::Head(_) => Self::HeadObject,
+            native::Operation::Handle(_) => Self::Other,
             native::Operation::Put { .. } => Self::PutObject,
             native::Operation::Delete { .. } => Self::DeleteObject,
             native::Operation::List { .. } => Self::ListObjects,

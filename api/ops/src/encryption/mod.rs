@@ -415,6 +415,19 @@ pub async fn check_checksum_access(
     Ok(())
 }
 
+/// Whether the requester may still use an object's key. Uses only cached state.
+pub fn may_decrypt(
+    backend: &dyn Backend,
+    access_request: &AccessRequest,
+    encryption: &Encryption,
+) -> bool {
+    let actions = permission::READ_ACTIONS;
+    permission::is_allowed(backend, access_request, encryption, actions)
+        && !backend
+            .keys()
+            .is_key_unusable(&backend.config(), encryption)
+}
+
 /// Whether a response may include checksums that were not explicitly requested. Uses only cached
 /// state.
 pub fn may_reveal_checksums(

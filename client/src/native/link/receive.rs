@@ -18,6 +18,7 @@ pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
         );
     }
     core.state().is_dead = true;
+    core.state().loaded_copies.clear();
     core.connection.close().await;
     let pending_requests = std::mem::take(&mut core.state().pending);
     for (_, PendingRequest { events, grants, .. }) in pending_requests {
@@ -47,6 +48,12 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
             }
             ToClient::Entries { id, entries } => dispatch(core, id, Event::Entries(entries)),
             ToClient::Versions { id, entries } => dispatch(core, id, Event::Versions(entries)),
+            ToClient::Withdrawn { handles } => {
+                let mut state = core.state();
+                for handle in handles {
+                    state.loaded_copies.remove(&handle);
+                }
+            }
             ToClient::Reply {
                 id,
                 slot,

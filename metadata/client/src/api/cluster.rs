@@ -30,6 +30,7 @@ pub use splitting::{
     INDEX_GROUPS_MAX, SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
 };
 
+use super::handles::HandleUsage;
 use crate::api::backup::{BACKUP_HOLDER, BackupInfo, BackupSeries, Backups, FinishedBackup};
 use crate::api::delta::Delta;
 use crate::api::index::{QuotaShare, SlotMove};
@@ -431,6 +432,11 @@ pub enum ClusterQuery {
     },
     /// The config's version, and the assignment of key slots to metadata groups.
     ConfigSlots,
+    /// A gateway reports its open handles, for `Status`.
+    ReportHandles {
+        gateway: String,
+        usage: HandleUsage,
+    },
 }
 
 /// The response to a [`ClusterQuery`].
@@ -478,6 +484,7 @@ pub enum ClusterResponse {
     /// [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on: the config may not fit into one
     /// response, so it must be fetched in pages.
     ConfigIsPaged,
+    HandlesReported,
 }
 
 /// The operator's limits on slot moves that are not caused by data loss.
@@ -532,6 +539,8 @@ pub struct ClusterStatus {
     /// The silence after which the leader takes a node out; 0 means never. `None` from leaders of
     /// earlier releases.
     pub node_out_after_ms: Option<u64>,
+    /// The open handles of each gateway that has any, by gateway name.
+    pub handles: BTreeMap<String, HandleUsage>,
 }
 
 impl ClusterStatus {

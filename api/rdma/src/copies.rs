@@ -1,0 +1,289 @@
+//! The copies of open objects that clients read one-sidedly: one for each user and version, which
+//! lives as long as a handle uses it.
+//!
+//! The gateway does not see one-sided reads, so it cannot evict by recency. When memory is short, it
+//! evicts only from a user who holds more than the requester would.
+//!
+//! Invariant: a copy holds the verified plaintext of one version and nothing else, and its memory is
+//! never reused.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tenfour_ops::Backend;
+use tenfour_ops::counters::{HandleCounters, increment};
+use tenfour_ops::pinned::PinnedVersion;
+use tenfour_ops::reading::{ReadOutcome, ReadRequest};
+use tenfour_ops::rejection::Rejection;
+use tenfour_ops::transfer::ReadError;
+use tenfour_rdma::{Export, ExportBuffer, Frozen, Pool, ReadGrant};
+use tenfour_types::native::block_table::TableKind;
+use tenfour_types::native::handles::{LOADED_OBJECT_BYTES_MAX, ONE_SIDED_UNAVAILABLE};
+use tenfour_types::{BucketId, CommandId, Scaled as _};
+use tokio::sync::OnceCell;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+/// Maximum number of copies. Each needs a file descriptor, a mapping and perhaps a registration.
+const COPIES_MAX: u64 = 1024;
+/// Time between the withdrawal of a copy and the revocation of its grants. A READ that arrives later
+/// breaks the client's connection.
+const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(200);
+/// Maximum time that a load waits for memory that is about to be released.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct CopyKey {
+    user: String,
+    bucket: BucketId,
+    key: String,
+    version: CommandId,
+}
+
+pub(super) struct Copies {
+    capacity_bytes: u64,
+    /// The pool of the connections that get grants.
+    pool: Pool,
+    counters: Arc<HandleCounters>,
+    /// Never holds more than `COPIES_MAX` live copies.
+    entries: Mutex<BTreeMap<CopyKey, Weak<LoadedCopy>>>,
+    /// Number of closed handles whose grants are in their grace period.
+    expiring_count: AtomicUsize,
+}
+
+pub(super) struct LoadedCopy {
+    pub(super) seed: u64,
+    size: usize,
+    /// The data, followed by its CRC table.
+    export: OnceCell<Export>,
+    blake3_table: OnceCell<Frozen>,
+    is_evicted: AtomicBool,
+    charged_bytes: u64,
+    copies: Arc<Copies>,
+}
+
+/// One handle's access to a copy.
+pub(super) struct CopyLease {
+    pub(super) copy: Arc<LoadedCopy>,
+    pub(super) grants: Vec<ReadGrant>,
+}
+
+pub(super) fn unavailable(reason: impl std::fmt::Display) -> Rejection {
+    let message = format!("The object cannot be read one-sidedly: {reason}.");
+    Rejection::new(ONE_SIDED_UNAVAILABLE, message)
+}
+
+impl Copies {
+    pub(super) fn new(capacity_bytes: u64, pool: Pool, counters: Arc<HandleCounters>) -> Arc<Self> {
+        Arc::new(Self {
+            capacity_bytes,
+            pool,
+            counters,
+            entries: Mutex::default(),
+            expiring_count: AtomicUsize::new(0),
+        })
+    }
+
+    /// Returns the user's copy of a version, which may not be loaded yet.
+    pub(super) async fn reserve(
+        self: &Arc<Self>,
+        user: &str,
+        version: &PinnedVersion,
+    ) -> Result<Arc<LoadedCopy>, Rejection> {
+        let key = CopyKey {
+            user: user.to_owned(),
+            bucket: version.bucket_id,
+            key: version.key.to_string(),
+            version: version.manifest.version,
+        };
+        let size = version.manifest.size as usize;
+        let table_bytes = TableKind::Crc64.table_bytes(size) + TableKind::Blake3.table_bytes(size);
+        let needed_bytes = (size + table_bytes).max(1).next_multiple_of(4096) as u64;
+        let deadline = Instant::now() + RELEASE_TIMEOUT.scaled();
+        let can_fit = needed_bytes <= self.capacity_bytes.min(LOADED_OBJECT_BYTES_MAX);
+        while can_fit && Instant::now() < deadline {
+            if let Some(copy) = self.try_reserve(&key, size, needed_bytes) {
+                return Ok(copy);
+            }
+            if self.expiring_count.load(Relaxed) == 0 && !self.evict_for(user, needed_bytes) {
+                break;
+            }
+            sleep(RELEASE_POLL_INTERVAL).await;
+        }
+        increment(&self.counters.declined_loads);
+        Err(unavailable(format_args!(
+            "it needs {needed_bytes} bytes, and the gateway has {} of {} bytes in use \
+             (one_sided_memory), for at most {COPIES_MAX} objects",
+            self.counters.open_loaded_bytes.load(Relaxed),
+            self.capacity_bytes
+        )))
+    }
+
+    fn try_reserve(
+        self: &Arc<Self>,
+        key: &CopyKey,
+        size: usize,
+        charged_bytes: u64,
+    ) -> Option<Arc<LoadedCopy>> {
+        let mut entries = self.entries.lock();
+        if let Some(copy) = entries.get(key).and_then(Weak::upgrade) {
+            return (!copy.is_evicted()).then_some(copy);
+        }
+        entries.retain(|_, copy| copy.strong_count() > 0);
+        let used_bytes = &self.counters.open_loaded_bytes;
+        if used_bytes.load(Relaxed) + charged_bytes > self.capacity_bytes
+            || entries.len() as u64 >= COPIES_MAX
+        {
+            return None;
+        }
+        used_bytes.fetch_add(charged_bytes, Relaxed);
+        let copy = Arc::new(LoadedCopy {
+            seed: rand::random(),
+            size,
+            export: OnceCell::new(),
+            blake3_table: OnceCell::new(),
+            is_evicted: AtomicBool::new(false),
+            charged_bytes,
+            copies: self.clone(),
+        });
+        entries.insert(key.clone(), Arc::downgrade(&copy));
+        Some(copy)
+    }
+
+    /// Evicts the largest copy of the user who holds most, if that is more than `user` would hold.
+    /// Returns whether an eviction is in progress.
+    fn evict_for(&self, user: &str, needed_bytes: u64) -> bool {
+        // A small copy counts as its share of `COPIES_MAX`, so that nobody can take them all.
+        let weight = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
+        let entries = self.entries.lock();
+        let mut copies_by_user: BTreeMap<&str, Vec<Arc<LoadedCopy>>> = BTreeMap::new();
+        for (key, copy) in &*entries {
+            let copies = copies_by_user.entry(&key.user).or_default();
+            copies.extend(copy.upgrade());
+        }
+        if copies_by_user
+            .values()
+            .flatten()
+            .any(|copy| copy.is_evicted())
+        {
+            return true;
+        }
+        let share = |copies: &[Arc<LoadedCopy>]| -> u64 {
+            copies.iter().map(|copy| weight(copy.charged_bytes)).sum()
+        };
+        let own_share = copies_by_user.get(user).map_or(0, |copies| share(copies));
+        let victim = copies_by_user
+            .values()
+            .filter(|copies| share(copies) > own_share + weight(needed_bytes))
+            .max_by_key(|copies| share(copies))
+            .and_then(|copies| copies.iter().max_by_key(|copy| copy.charged_bytes));
+        if let Some(victim) = victim {
+            victim.is_evicted.store(true, Relaxed);
+            increment(&self.counters.evictions);
+        }
+        victim.is_some()
+    }
+}
+
+impl LoadedCopy {
+    pub(super) fn is_evicted(&self) -> bool {
+        self.is_evicted.load(Relaxed)
+    }
+
+    /// Returns the copy's memory. The first caller fills it, while the others wait.
+    pub(super) async fn load(
+        &self,
+        backend: &dyn Backend,
+        version: &PinnedVersion,
+    ) -> Result<&Export, Rejection> {
+        let fill = || self.fill(backend, version);
+        self.export.get_or_try_init(fill).await
+    }
+
+    async fn fill(
+        &self,
+        backend: &dyn Backend,
+        version: &PinnedVersion,
+    ) -> Result<Export, Rejection> {
+        let (size, seed) = (self.size, self.seed);
+        let mut buffer =
+            ExportBuffer::new(size + TableKind::Crc64.table_bytes(size)).map_err(unavailable)?;
+        let mut filled_bytes = 0;
+        let outcome = version.read(backend, &ReadRequest::default()).await?;
+        if let ReadOutcome::Open(_, mut object) = outcome {
+            while let Some(chunk) = object.body.next().await {
+                let chunk = chunk?;
+                let range = filled_bytes..filled_bytes + chunk.len();
+                filled_bytes = range.end;
+                if let Some(destination) = buffer.get_mut(range) {
+                    destination.copy_from_slice(&chunk);
+                }
+                // Cached data arrives without any wait.
+                tokio::task::yield_now().await;
+            }
+        }
+        if filled_bytes != size {
+            let reason = format!("the object has {filled_bytes} bytes instead of {size}");
+            return Err(ReadError::Unavailable(reason).into());
+        }
+        let add_table = move || {
+            let (data, table) = buffer.split_at_mut(size);
+            TableKind::Crc64.fill_table(seed, data, table);
+            buffer
+        };
+        let buffer = spawn_blocking(add_table).await.map_err(unavailable)?;
+        increment(&self.copies.counters.loads);
+        Ok(buffer.freeze(&self.copies.pool))
+    }
+
+    /// Returns a block table of `export`, the result of [`LoadedCopy::load`].
+    pub(super) async fn table(
+        &self,
+        export: &Export,
+        kind: TableKind,
+    ) -> Result<Frozen, Rejection> {
+        let (size, seed, data) = (self.size, self.seed, export.data().clone());
+        if kind == TableKind::Crc64 {
+            let table = data.slice(size..size + kind.table_bytes(size));
+            return table.ok_or_else(|| unavailable("its checksums are missing"));
+        }
+        let compute = move || {
+            let mut table = vec![0; kind.table_bytes(size)];
+            kind.fill_table(seed, &data[..size], &mut table);
+            table.into_boxed_slice()
+        };
+        let initialize = || async move {
+            let table = spawn_blocking(compute).await.map_err(unavailable)?;
+            Ok(self.copies.pool.adopt_bytes(table).freeze())
+        };
+        self.blake3_table.get_or_try_init(initialize).await.cloned()
+    }
+}
+
+impl Drop for LoadedCopy {
+    fn drop(&mut self) {
+        let used_bytes = &self.copies.counters.open_loaded_bytes;
+        used_bytes.fetch_sub(self.charged_bytes, Relaxed);
+    }
+}
+
+impl Drop for CopyLease {
+    /// Revokes the grants after their grace period.
+    fn drop(&mut self) {
+        if !self.grants.is_empty()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let (grants, copy) = (std::mem::take(&mut self.grants), self.copy.clone());
+            let copies = copy.copies.clone();
+            copies.expiring_count.fetch_add(1, Relaxed);
+            runtime.spawn(async move {
+                sleep(GRANT_GRACE_PERIOD.scaled()).await;
+                drop((grants, copy));
+                copies.expiring_count.fetch_sub(1, Relaxed);
+            });
+        }
+    }
+}

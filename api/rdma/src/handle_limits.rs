@@ -1,0 +1,146 @@
+//! Limits each user's handles and pinned bytes on this gateway, and reports their use to the
+//! metadata service for `tenfour status`.
+
+use parking_lot::Mutex;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tenfour_metadata_client::api::ClusterQuery;
+use tenfour_metadata_client::api::handles::{HandleUsage, REPORTED_USERS_MAX, UserHandles};
+use tenfour_ops::Backend;
+use tenfour_ops::counters::{HandleCounters, increment};
+use tenfour_ops::rejection::Rejection;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A gateway's limits on open objects.
+#[derive(Debug, Clone, Copy)]
+pub struct HandleLimits {
+    pub handles_per_user: u64,
+    /// Limit on the sum of the sizes of the objects behind a user's handles.
+    pub pinned_bytes_per_user: u64,
+    /// Memory for the copies that clients read one-sidedly; 0 disables such reads.
+    pub loaded_bytes: u64,
+}
+
+impl Default for HandleLimits {
+    fn default() -> Self {
+        Self {
+            handles_per_user: 65_536,
+            pinned_bytes_per_user: 64 << 40,
+            loaded_bytes: 1 << 30,
+        }
+    }
+}
+
+pub(super) struct HandleAccounts {
+    limits: HandleLimits,
+    pub(super) counters: Arc<HandleCounters>,
+    /// Handles and pinned bytes, by user.
+    usage: Mutex<BTreeMap<String, (u64, u64)>>,
+}
+
+/// Counts one handle against its user's limits until dropped.
+pub(super) struct HandleCharge {
+    accounts: Arc<HandleAccounts>,
+    user: String,
+    bytes: u64,
+}
+
+impl HandleAccounts {
+    pub(super) fn new(limits: HandleLimits, counters: Arc<HandleCounters>) -> Arc<Self> {
+        Arc::new(Self {
+            limits,
+            counters,
+            usage: Mutex::default(),
+        })
+    }
+
+    pub(super) fn charge(
+        self: &Arc<Self>,
+        user: &str,
+        bytes: u64,
+    ) -> Result<HandleCharge, Rejection> {
+        let mut usage = self.usage.lock();
+        let (handles, pinned_bytes) = usage.get(user).copied().unwrap_or_default();
+        if handles >= self.limits.handles_per_user
+            || bytes > self.limits.pinned_bytes_per_user - pinned_bytes
+        {
+            increment(&self.counters.rejected_opens);
+            let message = format!(
+                "Cannot open an object of {bytes} bytes: on this gateway the user has {handles} of \
+                 {} handles (handles_per_user), which pin {pinned_bytes} of {} bytes \
+                 (pinned_per_user). Close some handles, or raise the limit.",
+                self.limits.handles_per_user, self.limits.pinned_bytes_per_user
+            );
+            return Err(Rejection::new("TooManyHandles", message));
+        }
+        usage.insert(user.to_owned(), (handles + 1, pinned_bytes + bytes));
+        increment(&self.counters.opens);
+        increment(&self.counters.open_handles);
+        self.counters.open_pinned_bytes.fetch_add(bytes, Relaxed);
+        Ok(HandleCharge {
+            accounts: self.clone(),
+            user: user.to_owned(),
+            bytes,
+        })
+    }
+
+    fn snapshot(&self) -> HandleUsage {
+        let to_user_handles = |(user, &(handles, pinned_bytes)): (&String, _)| UserHandles {
+            user: user.clone(),
+            handles,
+            pinned_bytes,
+        };
+        let mut top_users: Vec<_> = self.usage.lock().iter().map(to_user_handles).collect();
+        top_users.sort_by_key(|user| Reverse((user.handles, user.pinned_bytes)));
+        top_users.truncate(REPORTED_USERS_MAX);
+        HandleUsage {
+            handles: self.counters.open_handles.load(Relaxed),
+            pinned_bytes: self.counters.open_pinned_bytes.load(Relaxed),
+            loaded_bytes: self.counters.open_loaded_bytes.load(Relaxed),
+            loaded_bytes_max: self.limits.loaded_bytes,
+            handles_per_user_max: self.limits.handles_per_user,
+            pinned_bytes_per_user_max: self.limits.pinned_bytes_per_user,
+            top_users,
+        }
+    }
+
+    /// Reports the usage while there are handles, and once more after the last has ended.
+    pub(super) async fn report_usage(self: Arc<Self>, backend: Arc<dyn Backend>) {
+        let Some(admin) = backend.admin_handles() else {
+            return;
+        };
+        let mut had_handles = false;
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            let usage = self.snapshot();
+            let has_handles = usage.handles > 0;
+            if std::mem::replace(&mut had_handles, has_handles) || has_handles {
+                let gateway = admin.gateway_name.to_owned();
+                let report = ClusterQuery::ReportHandles { gateway, usage };
+                if let Err(error) = admin.metadata.cluster_query(report).await {
+                    tracing::debug!(%error, "failed to report the number of open handles");
+                }
+            }
+        }
+    }
+}
+
+impl Drop for HandleCharge {
+    fn drop(&mut self) {
+        let mut usage = self.accounts.usage.lock();
+        if let Some((handles, pinned_bytes)) = usage.get_mut(&self.user) {
+            *handles -= 1;
+            *pinned_bytes -= self.bytes;
+            if *handles == 0 {
+                usage.remove(&self.user);
+            }
+        }
+        let counters = &self.accounts.counters;
+        counters.open_handles.fetch_sub(1, Relaxed);
+        counters.open_pinned_bytes.fetch_sub(self.bytes, Relaxed);
+    }
+}

@@ -1,0 +1,111 @@
+//! The handles of one session. Removing a handle releases its pin, its charge and its access to a
+//! loaded copy; only reads that have already started keep the version pinned.
+
+use crate::copies::CopyLease;
+use crate::handle_limits::HandleCharge;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use tenfour_ops::pinned::PinnedVersion;
+use tenfour_ops::rejection::Rejection;
+use tenfour_types::BucketName;
+use tenfour_types::native::handles::NO_SUCH_HANDLE;
+use tokio::sync::Notify;
+
+#[derive(Default)]
+pub(super) struct HandleTable {
+    state: Mutex<TableState>,
+    opened: Notify,
+}
+
+#[derive(Default)]
+struct TableState {
+    handles: BTreeMap<u64, (Arc<PinnedVersion>, HandleCharge)>,
+    leases: BTreeMap<u64, CopyLease>,
+    last_id: u64,
+}
+
+fn no_such_handle() -> Rejection {
+    let message = "This session has no such handle for the object. It was closed, or its user lost \
+                   the right to read the object. Open the object again.";
+    Rejection::new(NO_SUCH_HANDLE, message)
+}
+
+impl HandleTable {
+    pub(super) fn insert(&self, version: Arc<PinnedVersion>, charge: HandleCharge) -> u64 {
+        let mut state = self.state.lock();
+        state.last_id += 1;
+        let id = state.last_id;
+        state.handles.insert(id, (version, charge));
+        self.opened.notify_one();
+        id
+    }
+
+    /// Fails unless the request names the handle's own object, which its audit record will show.
+    pub(super) fn get(
+        &self,
+        id: u64,
+        bucket: &BucketName,
+        key: &str,
+    ) -> Result<Arc<PinnedVersion>, Rejection> {
+        let state = self.state.lock();
+        let version = state.handles.get(&id).map(|(version, _)| version);
+        version
+            .filter(|version| version.access().bucket() == bucket && version.key.as_str() == key)
+            .cloned()
+            .ok_or_else(no_such_handle)
+    }
+
+    /// Fails if the handle has ended during the load.
+    pub(super) fn attach_lease(&self, id: u64, lease: CopyLease) -> Result<(), Rejection> {
+        let mut state = self.state.lock();
+        if !state.handles.contains_key(&id) {
+            return Err(no_such_handle());
+        }
+        state.leases.insert(id, lease);
+        Ok(())
+    }
+
+    /// Returns whether the handle was open.
+    pub(super) fn remove(&self, id: u64) -> bool {
+        let mut state = self.state.lock();
+        let (handle, _lease) = (state.handles.remove(&id), state.leases.remove(&id));
+        // Unmapping a copy is slow.
+        drop(state);
+        handle.is_some()
+    }
+
+    pub(super) fn clear(&self) {
+        let state = std::mem::take(&mut *self.state.lock());
+        drop(state);
+    }
+
+    /// Ends the access to evicted copies, and returns the affected handles.
+    pub(super) fn release_evicted_copies(&self) -> Vec<u64> {
+        let mut state = self.state.lock();
+        let evicted = state
+            .leases
+            .extract_if(.., |_, lease| lease.copy.is_evicted());
+        let (ids, _leases): (Vec<_>, Vec<_>) = evicted.unzip();
+        drop(state);
+        ids
+    }
+
+    /// Returns up to `limit` handles with ids above `after`, in order.
+    pub(super) fn page(&self, after: u64, limit: usize) -> Vec<(u64, Arc<PinnedVersion>)> {
+        let state = self.state.lock();
+        let handles = state
+            .handles
+            .range((Bound::Excluded(after), Bound::Unbounded));
+        let page = handles.take(limit);
+        page.map(|(id, (version, _))| (*id, version.clone()))
+            .collect()
+    }
+
+    pub(super) async fn wait_until_not_empty(&self) {
+        while self.state.lock().handles.is_empty() {
+            self.opened.notified().await;
+        }
+    }
+}

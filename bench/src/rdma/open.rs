@@ -1,0 +1,337 @@
+//! `tenfour bench rdma --open`: reads random ranges of one open object, and compares that with a
+//! `memcpy` of the same ranges and with cached GETs over HTTP.
+//!
+//! Offsets are not aligned. Data is compared with its pattern before the timed reads; during them,
+//! only the SDK's own validation runs.
+
+use crate::gateway::BenchGateway;
+use crate::processes::{GATEWAY_ROLE, SERVER_ROLE};
+use crate::transport::{Transport, Worker};
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use hdrhistogram::Histogram;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde::Serialize;
+use std::hint::black_box;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tenfour_client::Pattern;
+use tenfour_client::native::{Client, ClientConfig, ObjectHandle, OpenOptions, ReadMode};
+use tenfour_daemon::table;
+use tenfour_report::units::ByteSize;
+
+const KEY: &str = "bench/rdma/open";
+const VERIFIED_READS: usize = 64;
+/// Reading the clock costs a tenth of a small copy, so only one in this many copies is timed.
+const COPIES_PER_SAMPLE: u64 = 16;
+
+pub(super) struct OpenArguments<'a> {
+    pub(super) object_size: ByteSize,
+    /// Lengths of the ranges.
+    pub(super) sizes: &'a [ByteSize],
+    pub(super) concurrency: &'a [usize],
+    pub(super) seconds: u64,
+    pub(super) rounds: u32,
+    pub(super) json: Option<&'a Path>,
+}
+
+enum Reader {
+    Memcpy(Bytes, Vec<u8>),
+    Http(Box<Worker>),
+    Copy(ObjectHandle, Vec<u8>),
+    View(ObjectHandle, Bytes),
+}
+
+impl Reader {
+    async fn read(&mut self, offset: u64, length: usize) -> Result<&[u8]> {
+        match self {
+            Self::Memcpy(source, buffer) => {
+                buffer.resize(length, 0);
+                buffer.copy_from_slice(&source[offset as usize..][..length]);
+                Ok(buffer)
+            }
+            Self::Http(worker) => Box::pin(worker.read(KEY, Some(offset), length as u64)).await,
+            Self::Copy(handle, buffer) => {
+                buffer.resize(length, 0);
+                handle.read_at(offset, buffer).await?;
+                Ok(buffer)
+            }
+            Self::View(handle, view) => {
+                *view = handle.view(offset..offset + length as u64).await?;
+                Ok(view)
+            }
+        }
+    }
+}
+
+/// A way to read the object, with one reader for each read in flight.
+struct Method {
+    name: String,
+    readers: Vec<Reader>,
+    is_local: bool,
+}
+
+#[derive(Serialize)]
+struct Row {
+    method: String,
+    range_bytes: u64,
+    in_flight: usize,
+    reads_per_second: f64,
+    p50_us: f64,
+    p99_us: f64,
+    gateway_cpu_percent: Option<f64>,
+}
+
+/// The totals of one method over all rounds.
+struct Tally {
+    read_count: u64,
+    seconds: f64,
+    gateway_cpu_seconds: Option<f64>,
+    latency_ns: Histogram<u64>,
+}
+
+pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -> Result<()> {
+    let object_size = arguments.object_size;
+    let is_valid_size = |size: &ByteSize| (1..=object_size.0).contains(&size.0);
+    ensure!(
+        object_size <= ByteSize::mib(4096) && arguments.sizes.iter().all(is_valid_size),
+        "invalid --open {object_size}: must be at most 4GiB, and --sizes between 1B and that size"
+    );
+    let (bucket, content) = (
+        gateway.ensure_bucket_client().await?,
+        Pattern::new(1, object_size.0),
+    );
+    bucket.put(KEY, content).await?;
+    // The cache admits data on its second read.
+    for _ in 0..2 {
+        bucket.get_compare(KEY, &content).await?;
+    }
+    let in_flight = arguments
+        .concurrency
+        .iter()
+        .copied()
+        .max()
+        .unwrap_or(1)
+        .max(1);
+    let http_workers = Transport::http(bucket.clone()).workers(in_flight);
+    let to_reader = |worker| Reader::Http(Box::new(worker));
+    let mut methods = vec![
+        Method {
+            name: "memcpy".to_owned(),
+            readers: vec![Reader::Memcpy(content.to_bytes(), Vec::new())],
+            is_local: true,
+        },
+        Method {
+            name: "http, GET".to_owned(),
+            readers: http_workers.into_iter().map(to_reader).collect(),
+            is_local: false,
+        },
+    ];
+    methods.extend(open_handles(gateway, in_flight).await?);
+
+    let slice = Duration::from_secs(arguments.seconds) / arguments.rounds;
+    let idle_start = gateway_cpu_seconds(gateway)?;
+    let idle_duration = Duration::from_secs(arguments.seconds);
+    tokio::time::sleep(idle_duration).await;
+    let idle_percent = (idle_start.zip(gateway_cpu_seconds(gateway)?))
+        .map(|(start, end)| (end - start) * 100.0 / idle_duration.as_secs_f64());
+    let mut rows = Vec::new();
+    for size in arguments.sizes {
+        let schedule = (arguments.rounds, slice);
+        rows.extend(measure(gateway, &mut methods, (content, size.as_usize()), schedule).await?);
+        eprintln!("ranges of {size}: done");
+    }
+    drop(methods);
+    bucket.delete(KEY).await?;
+    print(&rows, object_size, idle_percent);
+    if let Some(path) = arguments.json {
+        let results = serde_json::json!({ "idle_gateway_cpu_percent": idle_percent, "rows": rows });
+        std::fs::write(path, serde_json::to_vec_pretty(&results)?)
+            .with_context(|| format!("failed to write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<Method>> {
+    let mut methods = Vec::new();
+    for endpoint in &gateway.rdma_endpoints {
+        let credentials = &gateway.credentials;
+        let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
+        (config.endpoints, config.region) = (vec![endpoint.clone()], gateway.region.clone());
+        config.retry.attempts_max = 1;
+        let client = match Client::connect(config).await {
+            Ok(client) => client,
+            Err(error) => {
+                eprintln!("skipping {endpoint}: {error}");
+                continue;
+            }
+        };
+        let (transport, options) = (endpoint.provider(), OpenOptions::default());
+        let open = || client.open(gateway.bucket_name(), KEY, &options);
+        let (by_request, one_sided) = (open().await?, open().await?);
+        let copier = |handle: &ObjectHandle| Reader::Copy(handle.clone(), Vec::new());
+        let mut add_method = |name: &str, readers, is_local| {
+            methods.push(Method {
+                name: format!("{transport}, {name}"),
+                readers,
+                is_local,
+            });
+        };
+        let readers = (0..in_flight).map(|_| copier(&by_request)).collect();
+        add_method(by_request.mode().name(), readers, false);
+        match one_sided.load().await {
+            Ok(()) if one_sided.mode() == ReadMode::Mapped => {
+                add_method("one-sided copy", vec![copier(&one_sided)], true);
+                let viewer = Reader::View(one_sided, Bytes::new());
+                add_method("one-sided view", vec![viewer], true);
+            }
+            Ok(()) => add_method("one-sided READ", vec![copier(&one_sided)], false),
+            Err(error) => eprintln!("{endpoint}: {error}"),
+        }
+    }
+    ensure!(
+        !methods.is_empty(),
+        "the gateway cannot be reached over RDMA"
+    );
+    Ok(methods)
+}
+
+fn gateway_cpu_seconds(gateway: &BenchGateway) -> Result<Option<f64>> {
+    let seconds = gateway.processes.cpu_seconds_by_role()?;
+    Ok(seconds
+        .get(GATEWAY_ROLE)
+        .or(seconds.get(SERVER_ROLE))
+        .copied())
+}
+
+async fn measure(
+    gateway: &BenchGateway,
+    methods: &mut [Method],
+    (content, length): (Pattern, usize),
+    (rounds, slice): (u32, Duration),
+) -> Result<Vec<Row>> {
+    let last_offset = content.len() - length as u64;
+    let mut tallies = Vec::new();
+    for Method { name, readers, .. } in &mut *methods {
+        for _ in 0..VERIFIED_READS {
+            let offset = rand::random_range(0..=last_offset);
+            let data = readers[0].read(offset, length).await?;
+            ensure!(
+                data.len() == length && content.matches(offset, data),
+                "{name}: the data at offset {offset} does not match the data stored"
+            );
+        }
+        tallies.push(Tally {
+            read_count: 0,
+            seconds: 0.0,
+            gateway_cpu_seconds: None,
+            latency_ns: Histogram::new(3)?,
+        });
+    }
+    for round in 0..u64::from(rounds) {
+        for (method, tally) in methods.iter_mut().zip(&mut tallies) {
+            let reads_per_sample = if method.is_local {
+                COPIES_PER_SAMPLE
+            } else {
+                1
+            };
+            let (cpu_start, started_at) = (gateway_cpu_seconds(gateway)?, Instant::now());
+            let loops = (round << 32..)
+                .zip(&mut method.readers)
+                .map(|(seed, reader)| {
+                    let ranges = (StdRng::seed_from_u64(seed), last_offset, length);
+                    read_until(reader, ranges, reads_per_sample, started_at + slice)
+                });
+            let histograms = try_join_all(loops).await?;
+            tally.seconds += started_at.elapsed().as_secs_f64();
+            if let Some((start, end)) = cpu_start.zip(gateway_cpu_seconds(gateway)?) {
+                *tally.gateway_cpu_seconds.get_or_insert(0.0) += end - start;
+            }
+            for histogram in histograms {
+                tally.read_count += histogram.len() * reads_per_sample;
+                tally.latency_ns.add(histogram)?;
+            }
+        }
+    }
+    let to_row = |(method, tally): (&Method, Tally)| Row {
+        method: method.name.clone(),
+        range_bytes: length as u64,
+        in_flight: method.readers.len(),
+        reads_per_second: tally.read_count as f64 / tally.seconds,
+        p50_us: tally.latency_ns.value_at_quantile(0.5) as f64 / 1e3,
+        p99_us: tally.latency_ns.value_at_quantile(0.99) as f64 / 1e3,
+        gateway_cpu_percent: tally
+            .gateway_cpu_seconds
+            .map(|cpu| cpu * 100.0 / tally.seconds),
+    };
+    Ok(methods.iter().zip(tallies).map(to_row).collect())
+}
+
+/// Returns the latencies of the sampled reads.
+async fn read_until(
+    reader: &mut Reader,
+    (mut random, last_offset, length): (StdRng, u64, usize),
+    reads_per_sample: u64,
+    deadline: Instant,
+) -> Result<Histogram<u64>> {
+    let mut latency_ns = Histogram::new(3)?;
+    loop {
+        for _ in 1..reads_per_sample {
+            black_box(
+                reader
+                    .read(random.random_range(0..=last_offset), length)
+                    .await?,
+            );
+        }
+        let (offset, started_at) = (random.random_range(0..=last_offset), Instant::now());
+        black_box(reader.read(offset, length).await?);
+        let latency = started_at.elapsed();
+        latency_ns.record(latency.as_nanos() as u64)?;
+        if started_at + latency >= deadline {
+            return Ok(latency_ns);
+        }
+    }
+}
+
+fn print(rows: &[Row], object_size: ByteSize, idle_percent: Option<f64>) {
+    let format_percent =
+        |percent: Option<f64>| percent.map_or("–".to_owned(), |percent| format!("{percent:.1}"));
+    let mut cells = Vec::new();
+    for group in rows.chunk_by(|left, right| left.range_bytes == right.range_bytes) {
+        let [memcpy, http, ..] = group else { continue };
+        cells.extend(group.iter().map(|row| {
+            vec![
+                row.method.clone(),
+                ByteSize(row.range_bytes).to_string(),
+                row.in_flight.to_string(),
+                format!("{:.0}", row.reads_per_second),
+                format!("{:.2}", row.p50_us),
+                format!("{:.2}", row.p99_us),
+                format!("{:.2}", memcpy.reads_per_second / row.reads_per_second),
+                format!("{:.1}", row.reads_per_second / http.reads_per_second),
+                format_percent(row.gateway_cpu_percent),
+            ]
+        }));
+    }
+    let header = [
+        "read by",
+        "range",
+        "in flight",
+        "reads/s",
+        "p50 µs",
+        "p99 µs",
+        "time / memcpy",
+        "rate / http",
+        "gateway CPU %",
+    ];
+    table::print(&header, &cells);
+    println!(
+        "\nRandom ranges of an object of {object_size}. Gateway CPU when idle: {} %.\nTarget for \
+         4KiB on an RDMA card: 5 µs. The shm rows measure shared memory, not a card.\nAims for \
+         one-sided reads over shm: 4KiB in at most 4 times the time of memcpy, at 50 times the \
+         rate of http;\nlarge ranges in at most 2.2 times; the gateway's CPU as when idle.",
+        format_percent(idle_percent)
+    );
+}

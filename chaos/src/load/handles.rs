@@ -1,0 +1,290 @@
+//! Handle workload. Through each gateway, a user (the holder) opens objects and keeps reading them
+//! while root overwrites and deletes them, and finally revokes the holder's access.
+//!
+//! A read must return bytes of the opened version (I3), and must fail from one second after the
+//! gateway has started to deny the holder (I12). Each round uses a new key, so that a policy change
+//! with an unknown outcome cannot restore access later.
+
+use crate::checks::Violation;
+use crate::cluster::KEYS;
+use crate::load::endpoint::BUCKET;
+use crate::load::value::Value;
+use crate::load::workload::Journal;
+use anyhow::{Context as _, Result, ensure};
+use futures::future::join_all;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use std::time::Duration;
+use tenfour_client::S3;
+use tenfour_client::native::{
+    Client, ClientConfig, GetOptions, ObjectHandle, OpenOptions, WireEncryption,
+};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{ClusterCommand, User};
+use tokio::time::{Instant, sleep, timeout};
+
+const HOLDER_CREDENTIALS: (&str, &str) = ("holder", "a-holder-of-handles");
+const FIRST_CLIENT_ID: u16 = 3200;
+const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_millis(100);
+/// Number of pauses in the second within which a handle must end.
+const REVOCATION_PAUSES: u32 = 10;
+/// Number of small objects that stay open for the whole run. Each is stored alone in a stripe, so
+/// that repacking moves them.
+const KEPT_OBJECTS: u32 = 16;
+
+#[derive(Default)]
+pub struct HandleReport {
+    violations: Vec<Violation>,
+    pub verified_reads: u64,
+    pub verified_revocations: u64,
+    /// Errors, which only a fault can explain.
+    pub failures: Vec<String>,
+}
+
+impl HandleReport {
+    /// In a run without faults, failed operations are violations too.
+    pub fn into_violations(mut self, had_faults: bool) -> Vec<Violation> {
+        let failures = self.failures.into_iter().filter(|_| !had_faults);
+        let to_violation = |error| Violation::new("I7", format!("handle workload: {error}"));
+        self.violations.extend(failures.map(to_violation));
+        self.violations
+    }
+}
+
+/// Runs the workload until `deadline`. `gateways` has each gateway's HTTP and RDMA address.
+pub async fn run(
+    metadata: Metadata,
+    gateways: Vec<(String, String)>,
+    journal: Journal,
+    seed: u64,
+    deadline: Instant,
+) -> HandleReport {
+    let mut report = HandleReport::default();
+    let run_holder = |(client_id, addresses)| {
+        let holder = Holder {
+            client_id,
+            addresses,
+            journal: &journal,
+            random: StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40),
+            sequence: 0,
+            report: HandleReport::default(),
+        };
+        holder.run(&metadata, deadline)
+    };
+    for part in join_all((FIRST_CLIENT_ID..).zip(&gateways).map(run_holder)).await {
+        report.violations.extend(part.violations);
+        report.verified_reads += part.verified_reads;
+        report.verified_revocations += part.verified_revocations;
+        report.failures.extend(part.failures);
+    }
+    report
+}
+
+struct Holder<'a> {
+    client_id: u16,
+    addresses: &'a (String, String),
+    journal: &'a Journal,
+    random: StdRng,
+    sequence: u32,
+    report: HandleReport,
+}
+
+/// What a holder keeps from round to round.
+struct Session {
+    bucket: S3,
+    client: Client,
+    kept_objects: Vec<(ObjectHandle, Value)>,
+}
+
+impl Holder<'_> {
+    async fn run(mut self, metadata: &Metadata, deadline: Instant) -> HandleReport {
+        let mut session = None;
+        while Instant::now() < deadline {
+            let step = async {
+                match &session {
+                    Some(session) => self.run_round(session).await,
+                    None => {
+                        session = Some(self.set_up(metadata).await?);
+                        Ok(())
+                    }
+                }
+            };
+            let result = timeout(ROUND_TIMEOUT, step).await;
+            if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                self.report.failures.push(format!("{error:#}"));
+                sleep(PAUSE).await;
+            }
+        }
+        // Close the connection now, so that no pin delays the garbage collection that is checked.
+        if let Some(session) = session {
+            session.client.disconnect().await;
+        }
+        self.report
+    }
+
+    async fn set_up(&mut self, metadata: &Metadata) -> Result<Session> {
+        let (access_key, secret_key) = HOLDER_CREDENTIALS;
+        let user = User {
+            access_key: access_key.to_owned(),
+            secret_key: secret_key.to_owned(),
+            display_name: access_key.to_owned(),
+            enabled: true,
+            root: false,
+        };
+        let command = ClusterCommand::PutUser { user };
+        metadata.cluster_command(command).await??;
+        let attempt = self.next_sequence();
+        let name = format!("{BUCKET}-handles-{}-{attempt}", self.client_id);
+        let bucket = S3::new(&self.addresses.0, "us-east-1", &name, KEYS.0, KEYS.1)?;
+        bucket.create_bucket().await?;
+        allow_reads(&bucket, "none").await?;
+        let mut config = ClientConfig::new(access_key, secret_key);
+        config.endpoints = vec![self.addresses.1.parse()?];
+        (config.pool_bytes, config.encryption) = (4 << 20, WireEncryption::Never);
+        config.retry.patience = Duration::from_secs(2);
+        let mut session = Session {
+            bucket,
+            client: Client::connect(config).await?,
+            kept_objects: Vec::new(),
+        };
+        for number in 0..KEPT_OBJECTS {
+            let key = format!("kept/{number}");
+            let object = self.store_and_open(&session, &key, 4 << 10, false).await?;
+            session.kept_objects.push(object);
+        }
+        Ok(session)
+    }
+
+    async fn run_round(&mut self, session: &Session) -> Result<()> {
+        let key = format!("round-{}", self.next_sequence());
+        allow_reads(&session.bucket, &key).await?;
+        let size = self.random.random_range(8..400 << 10);
+        let mut objects = Vec::new();
+        for _ in 0..3 {
+            let is_one_sided = self.random.random_bool(0.7);
+            objects.push(
+                self.store_and_open(session, &key, size, is_one_sided)
+                    .await?,
+            );
+        }
+        session.bucket.delete(&key).await?;
+        for _ in 0..3 {
+            for (handle, value) in objects.iter().chain(&session.kept_objects) {
+                if let Err(error) = self.verify_read(handle, *value).await {
+                    self.report.failures.push(format!("{error:#}"));
+                }
+            }
+            sleep(PAUSE).await;
+        }
+        if self.random.random_bool(0.5) {
+            self.verify_revocation(session, &key, &objects).await?;
+        }
+        Ok(())
+    }
+
+    async fn store_and_open(
+        &mut self,
+        session: &Session,
+        key: &str,
+        size: u64,
+        is_one_sided: bool,
+    ) -> Result<(ObjectHandle, Value)> {
+        let value = Value::new(self.client_id, self.next_sequence(), size);
+        session.bucket.put(key, value.pattern().to_bytes()).await?;
+        let options = OpenOptions {
+            one_sided: is_one_sided,
+            emulates_one_sided: true,
+            ..OpenOptions::default()
+        };
+        let handle = session.client.open(session.bucket.bucket(), key, &options);
+        let handle = handle.await?;
+        if handle.object().etag.to_string() != value.etag() {
+            self.add_violation("I2", &handle, "did not open the latest version");
+        }
+        Ok((handle, value))
+    }
+
+    async fn verify_read(&mut self, handle: &ObjectHandle, value: Value) -> Result<()> {
+        let start = self.random.random_range(0..value.bytes());
+        let end = self.random.random_range(start + 1..=value.bytes());
+        let earlier_failures = handle.validation_failures();
+        let data = if self.random.random_bool(0.5) {
+            handle.view(start..end).await?.to_vec()
+        } else {
+            let mut data = vec![0; (end - start) as usize];
+            let length = handle.read_at(start, &mut data).await?;
+            data.truncate(length);
+            data
+        };
+        if data.len() as u64 != end - start || !value.pattern().matches(start, &data) {
+            self.add_violation("I3", handle, "returned bytes of another version");
+        }
+        // The client hides this by repeating the read, but no injected fault changes memory.
+        if handle.validation_failures() > earlier_failures {
+            self.add_violation("I3", handle, "found other bytes in the gateway's copy");
+        }
+        self.report.verified_reads += 1;
+        Ok(())
+    }
+
+    async fn verify_revocation(
+        &mut self,
+        session: &Session,
+        key: &str,
+        objects: &[(ObjectHandle, Value)],
+    ) -> Result<()> {
+        allow_reads(&session.bucket, "none").await?;
+        // A paused or partitioned gateway cannot revoke. Count only time in which it denies requests.
+        for _ in 0..REVOCATION_PAUSES {
+            let (bucket, options) = (session.bucket.bucket(), GetOptions::default());
+            let result = session.client.head_object(bucket, key, &options).await;
+            let error = result.err().context("a deleted object was found")?;
+            ensure!(error.code() == Some("AccessDenied"), error);
+            sleep(PAUSE).await;
+        }
+        for (handle, _) in objects {
+            if handle.read_at(0, &mut [0; 8]).await.is_ok() {
+                self.add_violation("I12", handle, "was readable a second after its revocation");
+            }
+        }
+        self.report.verified_revocations += 1;
+        Ok(())
+    }
+
+    fn next_sequence(&mut self) -> u32 {
+        self.sequence += 1;
+        self.sequence
+    }
+
+    fn add_violation(&mut self, invariant: &'static str, handle: &ObjectHandle, problem: &str) {
+        self.report.violations.push(Violation {
+            invariant,
+            text: format!("{handle:?} through {} {problem}", self.addresses.1),
+            at: self.journal.now_us(),
+        });
+    }
+}
+
+/// Replaces the bucket's policy with one that lets the holder read `key` and the kept objects, and
+/// see that any key is missing.
+async fn allow_reads(bucket: &S3, key: &str) -> Result<()> {
+    let (arn, user) = (
+        format!("arn:aws:s3:::{}", bucket.bucket()),
+        HOLDER_CREDENTIALS.0,
+    );
+    let policy = serde_json::json!({
+        "Version": "2012-10-17",
+        "Statement": [{
+            "Effect": "Allow",
+            "Principal": { "AWS": format!("arn:aws:iam::000000000000:user/{user}") },
+            "Action": ["s3:GetObject", "s3:ListBucket"],
+            "Resource": [&arn, format!("{arn}/{key}"), format!("{arn}/kept/*")],
+        }],
+    });
+    let query = [("policy", "")];
+    bucket
+        .ask("PUT", None, &query, &[], policy.to_string())
+        .await?;
+    Ok(())
+}

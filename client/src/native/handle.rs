@@ -1,0 +1,410 @@
+//! Open objects. An [`ObjectHandle`] names one version of an object, as a file descriptor names a
+//! file, and reads any range of it.
+//!
+//! | [`ReadMode`] | when | a read is |
+//! |---|---|---|
+//! | `Mapped` | loaded, over `shm` | a copy from a read-only mapping, or a view of it |
+//! | `RdmaRead` | loaded, over `verbs` | an RDMA READ |
+//! | `Request` | any other handle of a gateway | a request that needs no metadata lookup |
+//! | `Unpinned` | over HTTP, or with a gateway of an older release | a ranged GET with `If-Match` |
+//!
+//! Invariant: a read returns bytes of the opened version, or fails. A failed one-sided read is
+//! repeated as a request, and a handle whose session has ended is opened again. If the version is
+//! gone by then, reads fail with the code `StaleHandle`.
+
+mod binding;
+mod loaded;
+mod open;
+
+pub use open::OpenOptions;
+
+use super::config::GetOptions;
+use super::error::{Error, Failure, unexpected_response};
+use super::results::Got;
+use super::retry::{RetrySafety, RetryState};
+use super::{Buffer, Client, DeviceRegion, Route};
+use binding::{Binding, is_version_gone};
+use bytes::Bytes;
+use loaded::LoadedCopy;
+use std::fmt;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use tenfour_types::native::handles::{NO_SUCH_HANDLE, ONE_SIDED_UNAVAILABLE};
+use tenfour_types::native::{self, Conditions, ObjectInfo, Refusal, Retry, Tag};
+
+/// Maximum size of a request whose data is staged in a buffer of the client's pool.
+const STAGING_BYTES_MAX: usize = 8 << 20;
+
+/// An open version of an object. Clones share the handle, which is closed when the last one is
+/// dropped.
+#[derive(Clone)]
+pub struct ObjectHandle {
+    inner: Arc<HandleInner>,
+}
+
+struct HandleInner {
+    client: Client,
+    bucket: String,
+    key: String,
+    object: ObjectInfo,
+    options: OpenOptions,
+    /// `None` once the handle is closed.
+    binding: RwLock<Option<Arc<Binding>>>,
+    /// Held while the object is opened again, so that concurrent reads do that only once.
+    reopen_lock: tokio::sync::Mutex<()>,
+    copy: RwLock<Option<Arc<LoadedCopy>>>,
+    validation_failures: AtomicU64,
+}
+
+/// How a handle's reads are currently served.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadMode {
+    /// From a read-only mapping of the gateway's memory.
+    Mapped,
+    /// By RDMA READs of the gateway's memory.
+    RdmaRead,
+    /// By requests to a gateway, which keeps the version readable.
+    Request,
+    /// By conditional GETs. Nothing keeps the version readable: in a bucket without versioning,
+    /// reads fail with `StaleHandle` after an overwrite or a delete.
+    Unpinned,
+}
+
+impl ReadMode {
+    /// Returns `mapped`, `rdma-read`, `request` or `unpinned`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Mapped => "mapped",
+            Self::RdmaRead => "rdma-read",
+            Self::Request => "request",
+            Self::Unpinned => "unpinned",
+        }
+    }
+}
+
+fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+    lock.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn replace_locked<T>(lock: &RwLock<T>, value: T) -> T {
+    let mut guard = lock.write().unwrap_or_else(PoisonError::into_inner);
+    std::mem::replace(&mut guard, value)
+}
+
+fn permanent_error(code: &str, message: String) -> Error {
+    Error::Refused(Refusal {
+        code: code.to_owned(),
+        message,
+        retry: Retry::Never,
+    })
+}
+
+impl ObjectHandle {
+    /// Returns the name of the object's bucket.
+    pub fn bucket(&self) -> &str {
+        &self.inner.bucket
+    }
+
+    /// Returns the object's key.
+    pub fn key(&self) -> &str {
+        &self.inner.key
+    }
+
+    /// Returns the metadata that the version had when it was opened.
+    pub fn object(&self) -> &ObjectInfo {
+        &self.inner.object
+    }
+
+    /// Returns the object's size in bytes.
+    pub fn size(&self) -> u64 {
+        self.inner.object.size
+    }
+
+    /// Returns how reads are served at the moment.
+    pub fn mode(&self) -> ReadMode {
+        match (self.loaded_copy(), self.binding().as_deref()) {
+            (Some(copy), _) if copy.is_mapped() => ReadMode::Mapped,
+            (Some(_), _) => ReadMode::RdmaRead,
+            (None, Ok(Binding::Pinned(_))) => ReadMode::Request,
+            (None, _) => ReadMode::Unpinned,
+        }
+    }
+
+    /// Returns the number of one-sided reads whose data did not match its checksums. Each was
+    /// repeated as a request.
+    pub fn validation_failures(&self) -> u64 {
+        self.inner.validation_failures.load(Ordering::Relaxed)
+    }
+
+    /// Has the gateway load the object for one-sided reads. Fails with the code
+    /// `OneSidedUnavailable` and the reason if that is impossible; reads by request still work.
+    pub async fn load(&self) -> Result<(), Error> {
+        if self.loaded_copy().is_some() {
+            return Ok(());
+        }
+        let binding = self.usable_binding().await?;
+        let Binding::Pinned(pin) = &*binding else {
+            let message = "One-sided reads need a gateway of this release, reached over shm or \
+                           verbs.";
+            return Err(permanent_error(ONE_SIDED_UNAVAILABLE, message.to_owned()));
+        };
+        let copy = LoadedCopy::load(&self.inner.client, pin, self.size(), &self.inner.options);
+        replace_locked(&self.inner.copy, Some(Arc::new(copy.await?)));
+        Ok(())
+    }
+
+    /// Reads from `offset` into `destination`, like `pread`. Returns the number of bytes read,
+    /// which is less than the destination's length only at the end of the object. After a failure,
+    /// the destination's content is unspecified.
+    pub async fn read_at(&self, offset: u64, destination: &mut [u8]) -> Result<usize, Error> {
+        if let Some(length) = self.read_one_sided(offset, destination).await {
+            return Ok(length);
+        }
+        self.binding()?;
+        let client = &self.inner.client;
+        let length = self.clamp_length(offset, destination.len());
+        let pool_bytes = client.inner.domain.pool().capacity_bytes();
+        let chunk_bytes = STAGING_BYTES_MAX.min(pool_bytes.div_ceil(2));
+        let mut position = offset;
+        for chunk in destination[..length].chunks_mut(chunk_bytes) {
+            let staging = client.buffer(chunk.len()).await?;
+            let (staging, result) = self.request_into(position, staging).await;
+            result?;
+            chunk.copy_from_slice(&staging.ok_or_else(unexpected_response)?);
+            position += chunk.len() as u64;
+        }
+        Ok(length)
+    }
+
+    /// Like [`ObjectHandle::read_at`], for a mapped object, and without awaiting. Returns `None` if
+    /// the read needs `read_at`. A revocation is noticed only while the client's runtime runs.
+    pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
+        let length = self.clamp_length(offset, destination.len());
+        let copy = read_lock(&self.inner.copy);
+        let is_valid = copy
+            .as_ref()?
+            .copy_mapped(offset.min(self.size()), &mut destination[..length])?;
+        self.record_validation(is_valid).then_some(length)
+    }
+
+    /// Like [`ObjectHandle::read_at`], into a buffer that the gateway can write directly. The
+    /// buffer is returned as by [`Client::get_object`].
+    pub async fn read_into(
+        &self,
+        offset: u64,
+        mut destination: Buffer,
+    ) -> (Option<Buffer>, Result<usize, Error>) {
+        match self.read_one_sided(offset, &mut destination).await {
+            Some(length) => (Some(destination), Ok(length)),
+            None => self.request_into(offset, destination).await,
+        }
+    }
+
+    /// Like [`ObjectHandle::read_at`], into GPU memory. Always uses a request.
+    pub async fn read_to_device(
+        &self,
+        offset: u64,
+        destination: &DeviceRegion,
+    ) -> Result<usize, Error> {
+        destination.check_writable()?;
+        let client = &self.inner.client;
+        let Some(options) = self.request_options(offset, destination.len())? else {
+            return Ok(0);
+        };
+        let mut attempts = RetryState::new(client, RetrySafety::ReadOnly);
+        loop {
+            let binding = self.usable_binding().await?;
+            let result = match binding.route(client).await {
+                Ok(route) => {
+                    let object = (binding.resource(), self.key());
+                    client
+                        .get_to_device_once(&route, object, destination, &options)
+                        .await
+                }
+                Err(failure) => Err(failure),
+            };
+            match result.and_then(|result| result.check_range(&options)) {
+                Ok(result) => return Ok(result.bytes),
+                Err(failure) => self.recover(&binding, failure, &mut attempts).await?,
+            }
+        }
+    }
+
+    /// Returns a range, shortened to the object's size. If the object is mapped, the result is a
+    /// view of the mapping; otherwise it is a copy. A view stays valid and unchanged for as long as
+    /// it is held, even after the handle has ended.
+    pub async fn view(&self, range: Range<u64>) -> Result<Bytes, Error> {
+        if let Some(view) = self.try_view(range.clone()) {
+            return Ok(view);
+        }
+        let length = range.end.min(self.size()).saturating_sub(range.start);
+        let mut data = vec![0; length as usize];
+        self.read_at(range.start, &mut data).await?;
+        Ok(data.into())
+    }
+
+    /// Like [`ObjectHandle::view`], but returns `None` instead of a copy.
+    pub fn try_view(&self, range: Range<u64>) -> Option<Bytes> {
+        let end = range.end.min(self.size());
+        let (view, is_valid) = self.loaded_copy()?.view(range.start.min(end)..end)?;
+        self.record_validation(is_valid).then_some(view)
+    }
+
+    /// Closes the handle for all its clones, and waits until the gateway has released it. Later
+    /// reads fail with the code `NoSuchHandle`.
+    pub async fn close(&self) {
+        let binding = replace_locked(&self.inner.binding, None);
+        replace_locked(&self.inner.copy, None);
+        if let Some(Binding::Pinned(pin)) = binding.as_deref() {
+            pin.close().await;
+        }
+    }
+
+    fn clamp_length(&self, offset: u64, length: usize) -> usize {
+        self.size().saturating_sub(offset).min(length as u64) as usize
+    }
+
+    fn loaded_copy(&self) -> Option<Arc<LoadedCopy>> {
+        let mut copy = read_lock(&self.inner.copy).clone();
+        if copy.take_if(|copy| copy.is_withdrawn()).is_some() {
+            // Unmap the copy, whose memory the gateway no longer accounts for.
+            let stored_copy = self.inner.copy.write();
+            stored_copy
+                .unwrap_or_else(PoisonError::into_inner)
+                .take_if(|copy| copy.is_withdrawn());
+        }
+        copy
+    }
+
+    fn record_validation(&self, is_valid: bool) -> bool {
+        if !is_valid {
+            self.inner
+                .validation_failures
+                .fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(
+                bucket = self.bucket(),
+                key = self.key(),
+                "the data of a one-sided read does not match its checksums; using requests instead"
+            );
+        }
+        is_valid
+    }
+
+    /// Returns `None` if the read needs a request.
+    async fn read_one_sided(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
+        // A loop of mapped reads never waits, and would starve the task that receives revocations.
+        tokio::task::coop::consume_budget().await;
+        if let Some(length) = self.try_read_at(offset, destination) {
+            return Some(length);
+        }
+        let length = self.clamp_length(offset, destination.len());
+        let copy = self.loaded_copy()?;
+        let is_valid = copy
+            .read_remote(offset.min(self.size()), &mut destination[..length])
+            .await?;
+        self.record_validation(is_valid).then_some(length)
+    }
+
+    /// Returns the options of a GET, or `None` if there is nothing to read.
+    fn request_options(&self, offset: u64, length: usize) -> Result<Option<GetOptions>, Error> {
+        self.binding()?;
+        let length = self.clamp_length(offset, length) as u64;
+        Ok((length > 0).then(|| GetOptions {
+            range: native::Range::From(offset, Some(offset + length)),
+            conditions: self.same_version(),
+            if_range: None,
+        }))
+    }
+
+    fn same_version(&self) -> Conditions {
+        Conditions {
+            matches: Some(Tag::OneOf(vec![self.inner.object.etag])),
+            ..Conditions::default()
+        }
+    }
+
+    async fn request_into(
+        &self,
+        offset: u64,
+        mut destination: Buffer,
+    ) -> (Option<Buffer>, Result<usize, Error>) {
+        let client = &self.inner.client;
+        let options = match self.request_options(offset, destination.len()) {
+            Ok(Some(options)) => options,
+            result => return (Some(destination), result.map(|_| 0)),
+        };
+        let is_caller_memory = destination.is_host();
+        let mut attempts = RetryState::new(client, RetrySafety::ReadOnly);
+        loop {
+            let binding = match self.usable_binding().await {
+                Ok(binding) => binding,
+                Err(error) => return (Some(destination), Err(error)),
+            };
+            let (resource, key) = (binding.resource(), self.key());
+            let (buffer, result) = match binding.route(client).await {
+                Ok(Route::Rdma(link)) => {
+                    client
+                        .get_over_rdma(&link, resource, key, destination, &options)
+                        .await
+                }
+                Ok(Route::Http(http)) => http.get(resource, key, destination, &options).await,
+                Err(failure) => (Some(destination), Err(failure)),
+            };
+            let failure = match result.and_then(|result| result.check_range(&options)) {
+                Ok(Got { bytes, served, .. }) => {
+                    client.record_transfer(is_caller_memory, &served, bytes);
+                    return (buffer, Ok(bytes));
+                }
+                Err(failure) => failure,
+            };
+            match (self.recover(&binding, failure, &mut attempts).await, buffer) {
+                (Ok(()), Some(buffer)) => destination = buffer,
+                (Ok(()), None) => return (None, Err(Error::Broken)),
+                (Err(error), buffer) => return (buffer, Err(error)),
+            }
+        }
+    }
+
+    /// Prepares the next attempt of a failed read, or returns its final error.
+    async fn recover(
+        &self,
+        binding: &Arc<Binding>,
+        mut failure: Failure,
+        attempts: &mut RetryState,
+    ) -> Result<(), Error> {
+        if failure.error.code() == Some(NO_SUCH_HANDLE) || is_version_gone(&failure.error) {
+            self.reopen(binding).await?;
+            failure = Failure::connection_broken(false);
+        }
+        attempts.wait_for_retry(failure).await
+    }
+
+    fn binding(&self) -> Result<Arc<Binding>, Error> {
+        read_lock(&self.inner.binding).clone().ok_or_else(|| {
+            let message = format!("The handle of {} is closed.", self.key());
+            permanent_error(NO_SUCH_HANDLE, message)
+        })
+    }
+
+    async fn usable_binding(&self) -> Result<Arc<Binding>, Error> {
+        let binding = self.binding()?;
+        if !binding.needs_reopening(&self.inner.client).await {
+            return Ok(binding);
+        }
+        self.reopen(&binding).await?;
+        self.binding()
+    }
+}
+
+impl fmt::Debug for ObjectHandle {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("ObjectHandle")
+            .field("bucket", &self.bucket())
+            .field("key", &self.key())
+            .field("size", &self.size())
+            .field("mode", &self.mode())
+            .finish()
+    }
+}

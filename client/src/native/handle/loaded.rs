@@ -1,0 +1,223 @@
+//! One-sided reads of the copy of an object that a gateway has loaded into its memory.
+//!
+//! Every read is checked against the copy's block table. A copy that fails a read is not used
+//! again.
+
+use super::binding::SessionPin;
+use super::{OpenOptions, permanent_error};
+use crate::native::Client;
+use crate::native::error::{Error, unexpected_response};
+use crate::native::link::{CopyGuard, Link, LinkCore};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tenfour_rdma::{Connection, Provider, Remote};
+use tenfour_types::native::block_table::{BlockTable, TableKind};
+use tenfour_types::native::handles::{CopyAccess, GRANT_BYTES, ONE_SIDED_UNAVAILABLE};
+use tenfour_types::native::{HandleOperation, Response};
+
+/// Maximum size of one READ.
+const READ_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of READs in flight for one read of a range.
+const READS_IN_FLIGHT_MAX: usize = 4;
+/// A mapped range is copied and checksummed in chunks of this size, which stay in the CPU's cache.
+const COPY_CHUNK_BYTES: usize = 32 << 10;
+
+pub(super) struct LoadedCopy {
+    table: BlockTable<Bytes>,
+    source: Source,
+    is_withdrawn: Arc<AtomicBool>,
+}
+
+enum Source {
+    Mapped(Bytes),
+    /// Grants of consecutive ranges of the object.
+    Granted(Arc<LinkCore>, Vec<Remote>),
+}
+
+fn unavailable(reason: impl std::fmt::Display) -> Error {
+    let message = format!("The object cannot be read one-sidedly: {reason}.");
+    permanent_error(ONE_SIDED_UNAVAILABLE, message)
+}
+
+impl LoadedCopy {
+    pub(super) async fn load(
+        client: &Client,
+        pin: &SessionPin,
+        size: u64,
+        options: &OpenOptions,
+    ) -> Result<Self, Error> {
+        let link: &Link = &pin.link;
+        let connection = &link.core.connection;
+        if connection.provider() == Provider::Tcp && !options.emulates_one_sided {
+            return Err(unavailable("the connection uses tcp, not shm or verbs"));
+        }
+        // Register first, so that a withdrawal that follows the response is not missed.
+        let is_withdrawn = Arc::new(AtomicBool::new(false));
+        {
+            let mut state = link.core.state();
+            if state.is_dead {
+                return Err(Error::Broken);
+            }
+            let guard = CopyGuard(is_withdrawn.clone());
+            state.loaded_copies.insert(pin.id, guard);
+        }
+        let timeout = client.response_timeout(size as usize);
+        let response = pin.send(HandleOperation::Load, timeout).await?;
+        let Response::Loaded { kind, seed, access } = response else {
+            return Err(unexpected_response().into());
+        };
+        let (size, table_bytes) = (size as usize, kind.table_bytes(size as usize));
+        let (source, entries) = match access {
+            CopyAccess::Mapped { token, bytes } => {
+                let mapping = connection.map_export(token, bytes as usize).await;
+                let mut data = mapping.map_err(unavailable)?;
+                if kind != TableKind::Crc64 || data.len() < size + table_bytes {
+                    return Err(unexpected_response().into());
+                }
+                let entries = data.split_off(size).slice(..table_bytes);
+                (Source::Mapped(data), entries)
+            }
+            CopyAccess::Granted {
+                data,
+                table,
+                table_digest,
+            } => {
+                let mut entries = Vec::with_capacity(table_bytes);
+                read_grants(
+                    (connection, &*is_withdrawn),
+                    &table,
+                    0..table_bytes,
+                    |_, chunk| {
+                        entries.extend_from_slice(chunk);
+                    },
+                )
+                .await
+                .ok_or(Error::Broken)?;
+                if link.digest_kind.digest(&entries).await != table_digest {
+                    return Err(Error::Corrupt);
+                }
+                (Source::Granted(link.core.clone(), data), entries.into())
+            }
+        };
+        Ok(Self {
+            table: BlockTable {
+                kind,
+                seed,
+                size,
+                entries,
+            },
+            source,
+            is_withdrawn,
+        })
+    }
+
+    pub(super) fn is_mapped(&self) -> bool {
+        matches!(self.source, Source::Mapped(_))
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.is_withdrawn.load(Ordering::Acquire)
+    }
+
+    fn mapping(&self) -> Option<&Bytes> {
+        match &self.source {
+            Source::Mapped(data) if !self.is_withdrawn() => Some(data),
+            _ => None,
+        }
+    }
+
+    fn withdraw_unless(&self, is_valid: bool) -> bool {
+        if !is_valid {
+            self.is_withdrawn.store(true, Ordering::Release);
+        }
+        is_valid
+    }
+
+    /// Copies a range within the object. Returns whether the data is valid, or `None` if the copy
+    /// is not mapped.
+    pub(super) fn copy_mapped(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
+        let data = self.mapping()?;
+        let range = offset as usize..offset as usize + destination.len();
+        let blocks = self.table.covering_blocks(range.clone());
+        let mut check = self.table.start_crc_check(blocks.clone())?;
+        check.update(&data[blocks.start..range.start]);
+        let source_chunks = data[range.clone()].chunks(COPY_CHUNK_BYTES);
+        for (chunk, source) in destination.chunks_mut(COPY_CHUNK_BYTES).zip(source_chunks) {
+            chunk.copy_from_slice(source);
+            check.update(chunk);
+        }
+        check.update(&data[range.end..blocks.end]);
+        Some(self.withdraw_unless(check.matches()))
+    }
+
+    /// Returns a range within the object and whether it is valid, or `None` if the copy is not
+    /// mapped.
+    pub(super) fn view(&self, range: Range<u64>) -> Option<(Bytes, bool)> {
+        let data = self.mapping()?;
+        let range = range.start as usize..range.end as usize;
+        let blocks = self.table.covering_blocks(range.clone());
+        let is_valid = self.table.verify(blocks.start, &data[blocks]);
+        Some((data.slice(range), self.withdraw_unless(is_valid)))
+    }
+
+    /// Reads a range within the object by READs. Returns whether the data is valid, or `None` if
+    /// it could not be read.
+    pub(super) async fn read_remote(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
+        let Source::Granted(link, grants) = &self.source else {
+            return None;
+        };
+        let range = offset as usize..offset as usize + destination.len();
+        let (blocks, mut is_valid) = (self.table.covering_blocks(range.clone()), true);
+        let verify_and_copy = |position: usize, chunk: &[u8]| {
+            is_valid &= self.table.verify(position, chunk);
+            let start = position.max(range.start);
+            let end = (position + chunk.len()).min(range.end);
+            destination[start - range.start..end - range.start]
+                .copy_from_slice(&chunk[start - position..end - position]);
+        };
+        let reads = (&link.connection, &*self.is_withdrawn);
+        read_grants(reads, grants, blocks, verify_and_copy).await?;
+        Some(self.withdraw_unless(is_valid))
+    }
+}
+
+/// READs `range` of the memory that `grants` cover, and passes each chunk with its offset to
+/// `consume`, in order. Posts nothing after a withdrawal: the gateway is about to revoke the grants,
+/// and a rejected READ would break the connection.
+async fn read_grants(
+    (connection, is_withdrawn): (&Connection, &AtomicBool),
+    grants: &[Remote],
+    range: Range<usize>,
+    mut consume: impl FnMut(usize, &[u8]),
+) -> Option<()> {
+    let pool = connection.pool();
+    let (mut position, mut reads) = (range.start, VecDeque::new());
+    loop {
+        while position < range.end && reads.len() < READS_IN_FLIGHT_MAX {
+            let offset_in_grant = position % GRANT_BYTES;
+            let length = (range.end - position)
+                .min(GRANT_BYTES - offset_in_grant)
+                .min(READ_BYTES_MAX.min(pool.capacity_bytes()));
+            // Waiting for memory while holding some could deadlock with other reads.
+            let buffer = match pool.try_lease(length) {
+                Some(buffer) => buffer,
+                None if reads.is_empty() => pool.lease(length).await.ok()?,
+                None => break,
+            };
+            if is_withdrawn.load(Ordering::Acquire) {
+                return None;
+            }
+            let grant = grants.get(position / GRANT_BYTES)?;
+            let source = grant.subrange(offset_in_grant as u32, length as u32)?;
+            reads.push_back((position, connection.post_read(buffer, source).await.ok()?));
+            position += length;
+        }
+        let Some((offset, completion)) = reads.pop_front() else {
+            return Some(());
+        };
+        consume(offset, &completion.await.ok()?);
+    }
+}

@@ -1,0 +1,186 @@
+//! Opens objects, and opens a handle's version again after its session has ended.
+
+use super::binding::{Binding, is_version_gone};
+use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
+use crate::native::{Client, Error, ListOptions};
+use std::pin::Pin;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, PoisonError, RwLock};
+use tenfour_types::native::{self, Conditions, Entry};
+use tokio::task::JoinSet;
+
+/// Number of objects that one call opens at a time. It leaves half of a connection's requests to
+/// other calls.
+const CONCURRENT_OPENS: usize = native::REQUESTS_MAX / 2;
+
+/// Options for opening objects.
+#[derive(Clone, Debug, Default)]
+pub struct OpenOptions {
+    /// The id of the version to open; the current version by default. Only for [`Client::open`].
+    pub version: Option<String>,
+    /// Whether the gateway loads the object into its memory for one-sided reads. The call then
+    /// returns once the object is loaded. Where that is impossible, reads use requests:
+    /// [`ObjectHandle::mode`] shows which applies, and [`ObjectHandle::load`] gives the reason.
+    pub one_sided: bool,
+    /// Uses READs over `tcp` too, where the gateway's CPU emulates them. This runs the code for
+    /// `verbs` without an RDMA device.
+    #[doc(hidden)]
+    pub emulates_one_sided: bool,
+}
+
+impl Client {
+    /// Opens an object. The handle keeps reading this version after an overwrite or a delete, until
+    /// it is closed, its connection ends, or the user loses the right to read the object.
+    pub async fn open(
+        &self,
+        bucket: &str,
+        key: &str,
+        options: &OpenOptions,
+    ) -> Result<ObjectHandle, Error> {
+        let version = options.version.as_deref();
+        let (binding, object) =
+            Binding::open(self, (bucket, key), version, Conditions::default()).await?;
+        let handle = ObjectHandle {
+            inner: Arc::new(HandleInner {
+                client: self.clone(),
+                bucket: bucket.to_owned(),
+                key: key.to_owned(),
+                object,
+                options: options.clone(),
+                binding: RwLock::new(Some(Arc::new(binding))),
+                reopen_lock: tokio::sync::Mutex::default(),
+                copy: RwLock::default(),
+                validation_failures: AtomicU64::new(0),
+            }),
+        };
+        if options.one_sided {
+            handle.clone().load_if_possible().await;
+        }
+        Ok(handle)
+    }
+
+    /// Opens several objects concurrently, and returns a result for each key, in order. The handles
+    /// are not a snapshot.
+    pub async fn open_many(
+        &self,
+        bucket: &str,
+        keys: &[impl AsRef<str> + Sync],
+        options: &OpenOptions,
+    ) -> Vec<Result<ObjectHandle, Error>> {
+        if let Err(error) = reject_version(options) {
+            return vec![Err(error); keys.len()];
+        }
+        let mut results = vec![Err(Error::Broken); keys.len()];
+        let (mut tasks, mut next_index) = (JoinSet::new(), 0);
+        loop {
+            while tasks.len() < CONCURRENT_OPENS && next_index < keys.len() {
+                let (client, options, index) = (self.clone(), options.clone(), next_index);
+                let (bucket, key) = (bucket.to_owned(), keys[index].as_ref().to_owned());
+                tasks.spawn(async move { (index, client.open(&bucket, &key, &options).await) });
+                next_index += 1;
+            }
+            match tasks.join_next().await {
+                Some(Ok((index, result))) => results[index] = result,
+                Some(Err(error)) => tracing::error!(%error, "a task that opens an object failed"),
+                None => return results,
+            }
+        }
+    }
+
+    /// Opens all objects whose keys start with `prefix`, in key order. Skips objects that are
+    /// deleted between the listing and their opening; any other failure closes all the handles.
+    pub async fn open_prefix(
+        &self,
+        bucket: &str,
+        prefix: &str,
+        options: &OpenOptions,
+    ) -> Result<Vec<ObjectHandle>, Error> {
+        reject_version(options)?;
+        let mut list_options = ListOptions {
+            prefix: prefix.to_owned(),
+            ..ListOptions::default()
+        };
+        let mut handles = Vec::new();
+        loop {
+            let page = self.list(bucket, &list_options).await?;
+            let mut keys = Vec::new();
+            for entry in page.entries {
+                if let Entry::Object { key, .. } = entry {
+                    keys.push(key);
+                }
+            }
+            for result in self.open_many(bucket, &keys, options).await {
+                match result {
+                    Err(error) if error.code() == Some("NoSuchKey") => {}
+                    result => handles.push(result?),
+                }
+            }
+            match page.next {
+                Some(token) => list_options.from = native::From::Token(token),
+                None => return Ok(handles),
+            }
+        }
+    }
+}
+
+fn reject_version(options: &OpenOptions) -> Result<(), Error> {
+    match options.version {
+        Some(_) => Err(Error::Config(
+            "a version id belongs to one object: pass it to `open`, or omit it".to_owned(),
+        )),
+        None => Ok(()),
+    }
+}
+
+impl ObjectHandle {
+    /// The future is boxed because loading may reopen the object, which loads it again.
+    fn load_if_possible(self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async move {
+            if let Err(error) = self.load().await {
+                tracing::debug!(%error, key = self.key(), "reading an open object by requests");
+            }
+        })
+    }
+
+    /// Replaces `failed_binding`, unless another read has already done so. The gateway authorizes
+    /// this like any other open.
+    pub(super) async fn reopen(&self, failed_binding: &Arc<Binding>) -> Result<(), Error> {
+        let inner = &*self.inner;
+        let _guard = inner.reopen_lock.lock().await;
+        if !Arc::ptr_eq(&self.binding()?, failed_binding) {
+            return Ok(());
+        }
+        replace_locked(&inner.copy, None);
+        let object = (self.bucket(), self.key());
+        let open = |version| Binding::open(&inner.client, object, version, self.same_version());
+        // Name the version only if necessary, since that needs `s3:GetObjectVersion`.
+        let mut result = open(inner.options.version.as_deref()).await;
+        if result.as_ref().is_err_and(is_version_gone)
+            && inner.options.version.is_none()
+            && let Some(version) = inner.object.version_id()
+        {
+            result = open(Some(version)).await;
+        }
+        let (binding, _) = result.map_err(|error| self.translate_missing_version(error))?;
+        let stored_binding = inner.binding.write();
+        if let Some(stored) = &mut *stored_binding.unwrap_or_else(PoisonError::into_inner) {
+            *stored = Arc::new(binding);
+        }
+        if inner.options.one_sided {
+            tokio::spawn(self.clone().load_if_possible());
+        }
+        Ok(())
+    }
+
+    fn translate_missing_version(&self, error: Error) -> Error {
+        if !is_version_gone(&error) {
+            return error;
+        }
+        let message = format!(
+            "The opened version of {} was overwritten or deleted, and no gateway keeps it for this \
+             handle. Open the object again to read its current version.",
+            self.key()
+        );
+        permanent_error("StaleHandle", message)
+    }
+}

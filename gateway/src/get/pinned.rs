@@ -1,0 +1,67 @@
+//! The data of an open object: creates readers for any range of one pinned version.
+
+use super::ObjectReader;
+use super::buffer::ReadBuffer;
+use super::encrypted::KeyState;
+use super::pin::{Renewal, VersionPin};
+use super::version::ObjectVersion;
+use crate::gateway::Gateway;
+use crate::memory::Flow;
+use std::sync::Arc;
+use tenfour_ops::counters::increment;
+use tenfour_ops::transfer::{BodyStream, PinnedBody};
+use tenfour_ops::transport::Transports;
+use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+use tokio::time::Instant;
+
+pub(super) struct PinnedObject {
+    gateway: Gateway,
+    object: ObjectVersion,
+    key_state: KeyState,
+    flow: Flow,
+    renewal: Arc<Renewal>,
+}
+
+impl PinnedObject {
+    /// Returns `None` if the reader has already delivered data.
+    pub(super) fn new(mut reader: ObjectReader, keeps_key: bool) -> Option<Self> {
+        let pin = &mut reader.version_pin;
+        let renewal = pin.renew_for_handle(&reader.gateway, &reader.object, &reader.segments)?;
+        Some(Self {
+            gateway: reader.gateway,
+            object: reader.object,
+            key_state: match reader.key_state {
+                KeyState::Unlocked(_) if !keeps_key => KeyState::Locked,
+                key_state => key_state,
+            },
+            flow: reader.flow,
+            renewal,
+        })
+    }
+}
+
+impl PinnedBody for PinnedObject {
+    fn read(&self, range @ (start, end): (u64, u64)) -> (Box<dyn BodyStream>, Transports) {
+        let version_pin = VersionPin::sharing(&self.renewal);
+        let mut reader = ObjectReader {
+            gateway: self.gateway.clone(),
+            object: self.object.clone(),
+            segments: version_pin.cached_segments(range).unwrap_or_default(),
+            are_segments_stale: false,
+            delivered_offset: start,
+            position: start,
+            end,
+            key_state: self.key_state.clone(),
+            flow: self.flow,
+            max_step_bytes: STRIPE_DATA_BYTES_MAX,
+            copy_end_offset: start,
+            buffer: ReadBuffer::default(),
+            ready_at: Instant::now(),
+            parked_buffer: None,
+            version_pin,
+        };
+        increment(&self.gateway.counters().gets);
+        let transports = reader.prepare_first_stripe();
+        (Box::new(reader), transports)
+    }
+}

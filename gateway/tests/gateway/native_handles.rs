@@ -1,0 +1,383 @@
+//! Tests open objects and one-sided reads through the SDK, against an in-process cluster.
+
+use crate::support::client::TestRequest;
+use crate::support::front::bind_http;
+use crate::support::harness::{Cluster, pattern, put};
+use crate::support::rdma_front::{RdmaTestServer, eventually};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tenfour_api_rdma::HandleLimits;
+use tenfour_client::native::{
+    Client, ClientConfig, CustomerKey, ObjectHandle, OpenOptions, Precondition, PutOptions,
+    ReadMode,
+};
+use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_metadata_client::api::{ClusterCommand, User};
+use tenfour_ops::counters::HandleCounters;
+use tenfour_rdma::Provider;
+use tenfour_s3::HttpConfig;
+use tokio::time::sleep;
+
+const ROOT: (&str, &str) = ("root", "secret");
+const ALICE: (&str, &str) = ("alice", "alice-secret");
+const MIB: usize = 1 << 20;
+/// How to open a handle that reads in each mode.
+const MODES: [(Provider, bool, ReadMode); 4] = [
+    (Provider::Shm, true, ReadMode::Mapped),
+    (Provider::Tcp, true, ReadMode::RdmaRead),
+    (Provider::Shm, false, ReadMode::Request),
+    (Provider::Tcp, false, ReadMode::Request),
+];
+
+struct Fixture {
+    cluster: Cluster,
+    gateway: Gateway,
+    server: RdmaTestServer,
+    http_address: SocketAddr,
+}
+
+impl Fixture {
+    async fn start(limits: HandleLimits) -> Self {
+        let cluster = Cluster::start(14, 1).await;
+        let gateway_config = GatewayConfig {
+            read_renewal_interval: Duration::from_millis(100),
+            replaced_read_timeout: Duration::from_millis(100),
+            ..cluster.gateway_config()
+        };
+        let user = User {
+            access_key: ALICE.0.to_owned(),
+            secret_key: ALICE.1.to_owned(),
+            display_name: ALICE.0.to_owned(),
+            enabled: true,
+            root: false,
+        };
+        cluster.run_command(ClusterCommand::PutUser { user }).await;
+        let gateway = cluster.gateway_with(gateway_config).await;
+        let http_config = HttpConfig {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            ..HttpConfig::default()
+        };
+        let http_server = bind_http(gateway.clone(), http_config).await.unwrap();
+        let http_address = http_server.local_addr();
+        tokio::spawn(http_server.run(std::future::pending()));
+        let server = RdmaTestServer::start(gateway.clone(), |config| {
+            config.handle_limits = limits;
+            config.handle_counters = gateway.counters().handles.clone();
+        })
+        .await;
+        Self {
+            cluster,
+            gateway,
+            server,
+            http_address,
+        }
+    }
+
+    async fn store(&self, key: &str, seed: u64, size: usize) -> Vec<u8> {
+        let content = pattern(seed, size);
+        put(&self.gateway, key, content.clone()).await.unwrap();
+        content
+    }
+
+    fn counter(&self, select: fn(&HandleCounters) -> &AtomicU64) -> u64 {
+        select(&self.gateway.counters().handles).load(Relaxed)
+    }
+
+    async fn put_over_http(&self, path: &str, body: String) {
+        let request = TestRequest::new("PUT", path, ROOT).body(body);
+        let response = request.send(self.http_address).await;
+        assert!(response.status.is_success(), "{}", response.text());
+    }
+
+    /// Lets alice read the keys that match `resource`, under a policy condition.
+    async fn allow_alice(&self, resource: &str, condition: &str) {
+        let policy = format!(
+            r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":"s3:GetObject",
+            "Principal":{{"AWS":"arn:aws:iam::000000000000:user/alice"}},
+            "Resource":"arn:aws:s3:::bucket/{resource}"{condition}}}]}}"#
+        );
+        self.put_over_http("/bucket?policy", policy).await;
+    }
+
+    async fn open_in_every_mode(&self, user: (&str, &str), key: &str) -> Vec<ObjectHandle> {
+        let mut handles = Vec::new();
+        for (provider, is_one_sided, mode) in MODES {
+            let client = self.server.client(provider, user).await;
+            let handle = open(&client, key, is_one_sided).await;
+            assert_eq!(handle.mode(), mode);
+            handles.push(handle);
+        }
+        handles
+    }
+}
+
+async fn open(client: &Client, key: &str, one_sided: bool) -> ObjectHandle {
+    let options = OpenOptions {
+        one_sided,
+        emulates_one_sided: true,
+        ..OpenOptions::default()
+    };
+    client.open("bucket", key, &options).await.unwrap()
+}
+
+async fn assert_reads(handle: &ObjectHandle, content: &[u8]) {
+    let size = content.len();
+    for (offset, length) in [
+        (0, size),
+        (size / 3, 4096),
+        (size.saturating_sub(5), 100),
+        (size / 2, 0),
+        (size, 1),
+        (size + 5000, 1),
+    ] {
+        let expected = &content[offset.min(size)..size.min(offset + length)];
+        let mut data = vec![0; length];
+        let read_length = handle.read_at(offset as u64, &mut data).await.unwrap();
+        assert!(data[..read_length] == *expected, "{handle:?} at {offset}");
+        let view = handle.view(offset as u64..(offset + length) as u64).await;
+        assert!(view.unwrap() == expected, "{handle:?} at {offset}");
+    }
+    assert_eq!(handle.validation_failures(), 0);
+}
+
+async fn read_error_code(handle: &ObjectHandle) -> String {
+    let error = handle.read_at(0, &mut [0; 1]).await.unwrap_err();
+    error.code().unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handles_keep_their_version_until_they_are_closed() {
+    let fixture = Fixture::start(HandleLimits::default()).await;
+    let mut objects = Vec::new();
+    for size in [0, 1, 5000, 11 * MIB + 1] {
+        let key = size.to_string();
+        let content = fixture.store(&key, 1, size).await;
+        objects.push((fixture.open_in_every_mode(ROOT, &key).await, content));
+        fixture.store(&key, 2, size).await;
+    }
+    assert_eq!(
+        fixture.counter(|counters| &counters.loads),
+        4,
+        "one copy for each version"
+    );
+    let client = fixture.server.client(Provider::Shm, ROOT).await;
+    for (handles, _) in &objects {
+        let deletion = client.delete_object("bucket", handles[0].key(), &Precondition::None);
+        deletion.await.unwrap();
+    }
+    // Long enough for a GET's pin to expire, and for its stripes to be released.
+    sleep(Duration::from_secs(4)).await;
+    assert!(!fixture.cluster.stripes().await.is_empty());
+    let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
+    let initial_lookup_count = lookup_count();
+    for (handles, content) in &objects {
+        for handle in handles {
+            assert_reads(handle, content).await;
+        }
+    }
+    assert_eq!(lookup_count(), initial_lookup_count);
+
+    let (handles, content) = objects.pop().unwrap();
+    let view = handles[0].try_view(7..MIB as u64).unwrap();
+    handles[0].close().await;
+    assert_eq!(read_error_code(&handles[0]).await, "NoSuchHandle");
+    drop((handles, objects));
+    eventually("handles and copies are released", || {
+        fixture.counter(|counters| &counters.open_handles) == 0
+            && fixture.counter(|counters| &counters.open_loaded_bytes) == 0
+    })
+    .await;
+    let release = async {
+        while !fixture.cluster.stripes().await.is_empty() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), release)
+        .await
+        .unwrap();
+    assert!(view == content[7..MIB]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handles_follow_repacked_objects() {
+    let mut fixture = Fixture::start(HandleLimits::default()).await;
+    let mut contents = Vec::new();
+    for number in 0..40 {
+        contents.push(
+            fixture
+                .store(&format!("images/{number:03}"), number, 100 << 10)
+                .await,
+        );
+    }
+    fixture.store("other", 1, 1).await;
+    let client = fixture.server.client(Provider::Shm, ROOT).await;
+    let options = OpenOptions::default();
+    let handles = client
+        .open_prefix("bucket", "images/", &options)
+        .await
+        .unwrap();
+    assert_eq!(handles.len(), contents.len());
+    let mut moved_count = 0;
+    for group in fixture.gateway.metadata().index_groups() {
+        moved_count += fixture.gateway.repack(group).await.unwrap();
+    }
+    assert!(moved_count > 0);
+    let release = async {
+        while fixture.cluster.stripes().await.len() > contents.len() - moved_count / 2 {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), release)
+        .await
+        .expect("open handles must not keep the old stripes");
+    fixture.cluster.stop_metadata().await;
+    for (handle, content) in handles.iter().zip(&contents) {
+        assert!(handle.view(0..u64::MAX).await.unwrap() == content);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handles_end_within_a_second_of_their_right() {
+    let fixture = Fixture::start(HandleLimits::default()).await;
+    let content = fixture.store("kept", 1, 5000).await;
+    fixture.store("revoked", 2, 5000).await;
+    fixture.allow_alice("*", "").await;
+    let client = fixture.server.client(Provider::Tcp, ALICE).await;
+    let kept_handle = open(&client, "kept", true).await;
+    let mut handles = fixture.open_in_every_mode(ALICE, "revoked").await;
+    handles.push(open(&client, "revoked", true).await);
+    fixture.allow_alice("kept", "").await;
+    sleep(Duration::from_secs(1)).await;
+    for handle in &handles {
+        assert_eq!(handle.try_view(0..1), None);
+        assert_eq!(read_error_code(handle).await, "AccessDenied");
+    }
+    assert_eq!(fixture.counter(|counters| &counters.revocations), 5);
+    assert_eq!(kept_handle.mode(), ReadMode::RdmaRead);
+    assert_reads(&kept_handle, &content).await;
+
+    // A tag is not part of the configuration.
+    let tagging = |value| {
+        format!(
+            "<Tagging><TagSet><Tag><Key>shared</Key><Value>{value}</Value></Tag></TagSet></Tagging>"
+        )
+    };
+    fixture
+        .put_over_http("/bucket/revoked?tagging", tagging("yes"))
+        .await;
+    let condition = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
+    fixture.allow_alice("*", condition).await;
+    let handles = fixture.open_in_every_mode(ALICE, "revoked").await;
+    fixture
+        .put_over_http("/bucket/revoked?tagging", tagging("no"))
+        .await;
+    sleep(Duration::from_secs(1)).await;
+    for handle in &handles {
+        assert_eq!(read_error_code(handle).await, "AccessDenied");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_apply_to_each_user_and_end_with_the_session() {
+    let limits = HandleLimits {
+        handles_per_user: 3,
+        pinned_bytes_per_user: 3 * MIB as u64,
+        loaded_bytes: 5 * MIB as u64 / 2,
+    };
+    let fixture = Fixture::start(limits).await;
+    let large_content = fixture.store("large", 1, 2 * MIB).await;
+    let small_content = fixture.store("small", 2, MIB).await;
+    fixture.store("empty", 3, 0).await;
+    fixture.allow_alice("*", "").await;
+    let root = fixture.server.client(Provider::Shm, ROOT).await;
+    let (large, small) = (
+        open(&root, "large", true).await,
+        open(&root, "small", true).await,
+    );
+    assert_eq!(
+        (large.mode(), small.mode()),
+        (ReadMode::Mapped, ReadMode::Request)
+    );
+    assert_eq!(
+        small.load().await.unwrap_err().code(),
+        Some("OneSidedUnavailable")
+    );
+    let options = OpenOptions::default();
+    let error = root.open("bucket", "small", &options).await.unwrap_err();
+    assert_eq!(error.code(), Some("TooManyHandles"));
+    let results = root
+        .open_many("bucket", &["missing", "empty", "empty"], &options)
+        .await;
+    let mut codes: Vec<_> = results
+        .iter()
+        .map(|result| result.as_ref().err()?.code())
+        .collect();
+    codes[1..].sort();
+    assert_eq!(codes, [Some("NoSuchKey"), None, Some("TooManyHandles")]);
+
+    // Root holds more memory than alice needs, so its copy is evicted.
+    let alice = fixture.server.client(Provider::Shm, ALICE).await;
+    let alices_handle = open(&alice, "small", true).await;
+    assert_eq!(alices_handle.mode(), ReadMode::Mapped);
+    eventually("the copy is withdrawn", || {
+        large.mode() == ReadMode::Request
+    })
+    .await;
+    assert_reads(&large, &large_content).await;
+    assert_reads(&alices_handle, &small_content).await;
+
+    root.disconnect().await;
+    let handle_count = || fixture.counter(|counters| &counters.open_handles);
+    eventually("root's handles are released", || handle_count() == 1).await;
+    fixture.store("large", 4, 2 * MIB).await;
+    assert_eq!(read_error_code(&large).await, "StaleHandle");
+    assert_reads(&small, &small_content).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_transports_read_the_same_version_by_requests() {
+    let fixture = Fixture::start(HandleLimits::default()).await;
+    let content = fixture.store("key", 1, 5000).await;
+    let mut config = ClientConfig::new(ROOT.0, ROOT.1);
+    config.fallback_http = Some(format!("http://{}", fixture.http_address));
+    let handle = open(&Client::connect(config).await.unwrap(), "key", true).await;
+    assert_eq!(handle.mode(), ReadMode::Unpinned);
+    assert_reads(&handle, &content).await;
+    fixture.store("key", 2, 5000).await;
+    assert_eq!(read_error_code(&handle).await, "StaleHandle");
+
+    fixture
+        .put_over_http(
+            "/bucket?versioning",
+            "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+                .to_owned(),
+        )
+        .await;
+    let content = fixture.store("key", 3, 5000).await;
+    let client = fixture.server.client(Provider::Tcp, ROOT).await;
+    let handle = open(&client, "key", false).await;
+    fixture.store("key", 4, 5000).await;
+    client.disconnect().await;
+    assert_reads(&handle, &content).await;
+
+    let mut config = fixture.server.config(Provider::Shm, ROOT);
+    config.customer_key = Some(CustomerKey([7; 32]));
+    let client = Client::connect(config).await.unwrap();
+    let body = client.adopt_bytes(content.clone().into()).freeze();
+    client
+        .put_object("bucket", "sse-c", &body, &PutOptions::default())
+        .await
+        .unwrap();
+    let handle = open(&client, "sse-c", true).await;
+    assert_eq!(handle.mode(), ReadMode::Request);
+    assert_reads(&handle, &content).await;
+
+    // A selector must not turn into a delete of the object.
+    for resource in ["bucket?handle=1", "bucket?open"] {
+        let result = client
+            .delete_object(resource, "key", &Precondition::None)
+            .await;
+        assert_eq!(result.unwrap_err().code(), Some("InvalidRequest"));
+    }
+}

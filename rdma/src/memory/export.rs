@@ -1,0 +1,101 @@
+//! Immutable memory for peers to read without this process's CPU: `shm` peers map it, and other
+//! peers get read grants.
+//!
+//! Invariant: each export is a memfd of its own, which is filled once and never reused. A peer that
+//! keeps its mapping therefore never sees any other data.
+#![allow(unsafe_code)] // Creates slices over the mapping.
+
+use super::{Frozen, HostMemory, Mapping, PAGE_BYTES, Pool};
+use parking_lot::Mutex;
+use std::io;
+use std::ops::{Deref, DerefMut};
+use std::os::fd::BorrowedFd;
+use std::ptr::NonNull;
+use std::sync::Arc;
+use tenfour_types::bugs::{Bug, is_planted};
+
+/// An export that is being filled. It starts zeroed, and its size is a multiple of the page size.
+pub struct ExportBuffer(Arc<Mapping>);
+
+/// A filled export. Clones share the memory.
+#[derive(Clone)]
+pub struct Export {
+    mapping: Arc<Mapping>,
+    data: Frozen,
+}
+
+impl ExportBuffer {
+    /// Allocates at least `bytes` bytes.
+    pub fn new(bytes: usize) -> io::Result<Self> {
+        let bytes = bytes.max(1).next_multiple_of(PAGE_BYTES);
+        let create = || Mapping::create_with_transparent_huge_pages("tenfour-export", bytes);
+        if is_planted(Bug::LoadedCopyReused) {
+            static LAST_MAPPING: Mutex<Option<Arc<Mapping>>> = Mutex::new(None);
+            let reused = LAST_MAPPING.lock().take();
+            let mapping = match reused.filter(|mapping| mapping.bytes() >= bytes) {
+                Some(mapping) => mapping,
+                None => Arc::new(create()?),
+            };
+            *LAST_MAPPING.lock() = Some(mapping.clone());
+            return Ok(Self(mapping));
+        }
+        Ok(Self(Arc::new(create()?)))
+    }
+
+    /// Makes the memory immutable, and usable for read grants on the connections of `pool`.
+    pub fn freeze(self, pool: &Pool) -> Export {
+        let region = pool.adopt(ReadOnlyMapping(self.0.clone()));
+        // SAFETY: the only writer was `self`, which this method consumes.
+        let Some(data) = (unsafe { region.frozen(0..region.bytes()) }) else {
+            unreachable!("a region contains its own range")
+        };
+        Export {
+            mapping: self.0,
+            data,
+        }
+    }
+}
+
+impl Deref for ExportBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        // SAFETY: the mapping is initialised, lives as long as `self`, and has no other user yet.
+        unsafe { std::slice::from_raw_parts(self.0.base().as_ptr(), self.0.bytes()) }
+    }
+}
+
+impl DerefMut for ExportBuffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        // SAFETY: as in `deref`; `&mut self` makes this the only reference.
+        unsafe { std::slice::from_raw_parts_mut(self.0.base().as_ptr(), self.0.bytes()) }
+    }
+}
+
+impl Export {
+    /// Returns the whole export, including its padding.
+    pub fn data(&self) -> &Frozen {
+        &self.data
+    }
+
+    pub(crate) fn file(&self) -> BorrowedFd<'_> {
+        self.mapping.file()
+    }
+}
+
+struct ReadOnlyMapping(Arc<Mapping>);
+
+// SAFETY: the mapping is initialised, and stays mapped until its last reference is dropped.
+unsafe impl HostMemory for ReadOnlyMapping {
+    fn start(&self) -> NonNull<u8> {
+        self.0.base()
+    }
+
+    fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    fn is_writable(&self) -> bool {
+        false
+    }
+}

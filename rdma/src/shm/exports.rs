@@ -1,0 +1,67 @@
+//! Passes an [`Export`] to the peer: its memfd travels over the connection's socket, attached to an
+//! 8-byte token. The sender then names the token in a message, by which time the descriptor has
+//! arrived.
+
+use super::ShmLink;
+use super::peer::PeerMapping;
+use super::setup::send_with_fds;
+use crate::Export;
+use bytes::Bytes;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use std::io::{self, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::AsFd;
+
+/// Maximum number of descriptors that wait to be mapped. Beyond that, the oldest is closed.
+const UNCLAIMED_EXPORTS_MAX: usize = 64;
+
+impl ShmLink {
+    pub(crate) async fn send_export(&self, export: &Export) -> io::Result<u64> {
+        let token: u64 = rand::random();
+        send_with_fds(&self.socket, &token.to_le_bytes(), &[export.file()]).await?;
+        Ok(token)
+    }
+
+    /// Reads one token from the socket without waiting, and keeps its descriptor if this end
+    /// accepts exports. Returns 0 if the peer has closed the socket.
+    pub(super) fn receive_export(&self) -> io::Result<usize> {
+        let mut token = [0; size_of::<u64>()];
+        let mut cmsg_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut ancillary_data = RecvAncillaryBuffer::new(&mut cmsg_buffer);
+        // Lock before reading, so that a descriptor is always in the socket or in the list.
+        let mut received_exports = self.received_exports.lock();
+        let result = recvmsg(
+            &self.socket,
+            &mut [IoSliceMut::new(&mut token)],
+            &mut ancillary_data,
+            RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT,
+        )?;
+        if let Some(exports) = &mut *received_exports
+            && let Some(RecvAncillaryMessage::ScmRights(mut files)) = ancillary_data.drain().next()
+            && let Some(file) = files.next()
+        {
+            if exports.len() == UNCLAIMED_EXPORTS_MAX {
+                exports.pop_front();
+            }
+            exports.push_back((u64::from_le_bytes(token), file));
+        }
+        Ok(result.bytes)
+    }
+
+    pub(crate) async fn map_export(&self, token: u64, bytes: usize) -> io::Result<Bytes> {
+        for _ in 0..UNCLAIMED_EXPORTS_MAX {
+            if !matches!(self.receive_export(), Ok(1..)) {
+                break;
+            }
+        }
+        let export = self.received_exports.lock().as_mut().and_then(|exports| {
+            let index = exports.iter().position(|(found, _)| *found == token)?;
+            exports.remove(index)
+        });
+        let (_, file) = export.ok_or_else(|| {
+            io::Error::other("its file descriptor did not arrive; check the limit on open files")
+        })?;
+        let mapping = PeerMapping::map(file.as_fd(), bytes)?;
+        Ok(tokio::task::spawn_blocking(move || mapping.into_immutable_bytes()).await?)
+    }
+}

@@ -1,0 +1,34 @@
+//! Reports the objects that clients hold open, by gateway and user.
+
+use crate::units::ByteSize;
+use serde_json::{Value, json};
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+
+/// Formats the lines of `tenfour status`; none if no object is open.
+pub fn to_text(status: &ClusterStatus) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (gateway, usage) in &status.handles {
+        lines.push(format!(
+            "open objects on {gateway:?}: {} handles pin {}; {} of {} loaded for one-sided reads",
+            usage.handles,
+            ByteSize(usage.pinned_bytes),
+            ByteSize(usage.loaded_bytes),
+            ByteSize(usage.loaded_bytes_max)
+        ));
+        lines.extend(usage.top_users.iter().map(|user| {
+            format!(
+                "  user {:?}: {} of {} handles, {} of {} pinned",
+                user.user,
+                user.handles,
+                usage.handles_per_user_max,
+                ByteSize(user.pinned_bytes),
+                ByteSize(usage.pinned_bytes_per_user_max)
+            )
+        }));
+    }
+    lines
+}
+
+pub fn as_json(status: &ClusterStatus) -> Value {
+    json!(status.handles)
+}

@@ -1,0 +1,166 @@
+//! The checksums with which a client validates one-sided reads of any range of a loaded copy.
+//!
+//! Entries depend on the copy's random seed and on their position. Data therefore fails the check
+//! even if it comes with a matching table, as it would if the memory had been reused.
+
+use crc_fast::{CrcAlgorithm, Digest};
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+const BLAKE3_ENTRY_BYTES: usize = 16;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TableKind {
+    /// An entry is the state of a running CRC-64/NVME after its block, XORed with the seed. The
+    /// initial state is the seed. Any run of blocks is checked in one pass, with two entries.
+    Crc64,
+    /// An entry is the first 16 bytes of a keyed BLAKE3 hash of its block.
+    Blake3,
+}
+
+impl TableKind {
+    fn block_bytes(self) -> usize {
+        match self {
+            Self::Crc64 => 1 << 10,
+            Self::Blake3 => 4 << 10,
+        }
+    }
+
+    fn entry_bytes(self) -> usize {
+        match self {
+            Self::Crc64 => size_of::<u64>(),
+            Self::Blake3 => BLAKE3_ENTRY_BYTES,
+        }
+    }
+
+    /// Returns the size of the table for an object of `size` bytes.
+    pub fn table_bytes(self, size: usize) -> usize {
+        size.div_ceil(self.block_bytes()) * self.entry_bytes()
+    }
+
+    /// Writes the table of `data` to the start of `table`.
+    pub fn fill_table(self, seed: u64, data: &[u8], table: &mut [u8]) {
+        let mut crc = Digest::new_with_init_state(CrcAlgorithm::Crc64Nvme, seed);
+        let blocks = data.chunks(self.block_bytes()).enumerate();
+        for ((index, block), entry) in blocks.zip(table.chunks_exact_mut(self.entry_bytes())) {
+            match self {
+                Self::Crc64 => {
+                    crc.update(block);
+                    entry.copy_from_slice(&(crc.get_state() ^ seed).to_le_bytes());
+                }
+                Self::Blake3 => entry.copy_from_slice(&blake3_entry(seed, index, block)),
+            }
+        }
+    }
+}
+
+fn blake3_entry(seed: u64, index: usize, block: &[u8]) -> [u8; BLAKE3_ENTRY_BYTES] {
+    let (mut key, mut entry) = ([0; 32], [0; BLAKE3_ENTRY_BYTES]);
+    key[..8].copy_from_slice(&seed.to_le_bytes());
+    key[8..16].copy_from_slice(&(index as u64).to_le_bytes());
+    entry.copy_from_slice(&blake3::keyed_hash(&key, block).as_bytes()[..BLAKE3_ENTRY_BYTES]);
+    entry
+}
+
+pub struct BlockTable<B> {
+    pub kind: TableKind,
+    pub seed: u64,
+    /// Size of the object in bytes.
+    pub size: usize,
+    pub entries: B,
+}
+
+/// Checks a run of blocks that is supplied in chunks.
+pub struct CrcCheck {
+    crc: Digest,
+    expected_state: u64,
+}
+
+impl CrcCheck {
+    #[inline]
+    pub fn update(&mut self, data: &[u8]) {
+        if !data.is_empty() {
+            self.crc.update(data);
+        }
+    }
+
+    #[inline]
+    pub fn matches(&self) -> bool {
+        self.crc.get_state() == self.expected_state
+    }
+}
+
+impl<B: AsRef<[u8]>> BlockTable<B> {
+    /// Extends a range within the object to the boundaries of its blocks.
+    pub fn covering_blocks(&self, range: Range<usize>) -> Range<usize> {
+        let block_bytes = self.kind.block_bytes();
+        let end = range.end.next_multiple_of(block_bytes).min(self.size);
+        range.start / block_bytes * block_bytes..end
+    }
+
+    /// Returns `None` unless this is a CRC table that covers `blocks`, a range of whole blocks.
+    pub fn start_crc_check(&self, blocks: Range<usize>) -> Option<CrcCheck> {
+        if self.kind != TableKind::Crc64 {
+            return None;
+        }
+        let (entries, _) = self.entries.as_ref().as_chunks();
+        let state_at = |offset: usize| match offset.div_ceil(TableKind::Crc64.block_bytes()) {
+            0 => Some(self.seed),
+            block_count => Some(u64::from_le_bytes(*entries.get(block_count - 1)?) ^ self.seed),
+        };
+        Some(CrcCheck {
+            crc: Digest::new_with_init_state(CrcAlgorithm::Crc64Nvme, state_at(blocks.start)?),
+            expected_state: state_at(blocks.end)?,
+        })
+    }
+
+    /// Whether `data`, a run of whole blocks, is what the object has at `offset`.
+    pub fn verify(&self, offset: usize, data: &[u8]) -> bool {
+        match self.kind {
+            TableKind::Crc64 => self
+                .start_crc_check(offset..offset + data.len())
+                .is_some_and(|mut check| {
+                    check.update(data);
+                    check.matches()
+                }),
+            TableKind::Blake3 => {
+                let (entries, _) = self.entries.as_ref().as_chunks();
+                let block_bytes = self.kind.block_bytes();
+                (offset / block_bytes..)
+                    .zip(data.chunks(block_bytes))
+                    .all(|(index, block)| {
+                        entries.get(index) == Some(&blake3_entry(self.seed, index, block))
+                    })
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn only_the_loaded_bytes_verify(
+            data in prop::collection::vec(any::<u8>(), 1..20_000),
+            ends: [prop::sample::Index; 3],
+            kind in prop_oneof![Just(TableKind::Crc64), Just(TableKind::Blake3)],
+            seed: u64,
+        ) {
+            let mut entries = vec![0; kind.table_bytes(data.len())];
+            kind.fill_table(seed, &data, &mut entries);
+            let table = BlockTable { kind, seed, size: data.len(), entries };
+            let (first, second) = (ends[0].index(data.len()), ends[1].index(data.len()));
+            let blocks = table.covering_blocks(first.min(second)..first.max(second) + 1);
+            let mut received = data[blocks.clone()].to_vec();
+            prop_assert!(table.verify(blocks.start, &received));
+
+            let other_copy = BlockTable { seed: !seed, entries: &table.entries, kind, size: data.len() };
+            prop_assert!(!other_copy.verify(blocks.start, &received));
+            received[ends[2].index(blocks.len())] ^= 1;
+            prop_assert!(!table.verify(blocks.start, &received));
+        }
+    }
+}
