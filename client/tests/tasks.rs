@@ -7,7 +7,7 @@
 use std::path::Path;
 use tenfour_client::native::{
     Client, ClientConfig, CompleteOptions, DeviceRegion, GetOptions, Headers, ListOptions,
-    Precondition, PutOptions,
+    OpenOptions, Precondition, PutOptions,
 };
 
 fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
@@ -16,6 +16,7 @@ fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 #[expect(dead_code, reason = "only checked at compile time")]
 fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion) {
     let clone_client = || client.clone();
+    let handle_region = device_region.clone();
     assert_spawnable(async {
         let client = Client::connect(ClientConfig::new("", "")).await.unwrap();
         client.buffer(1).await.unwrap();
@@ -73,6 +74,20 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
             .get_to_device("b", "k", &device_region, &get_options)
             .await
             .unwrap();
+    });
+    let client = clone_client();
+    assert_spawnable(async move {
+        let options = OpenOptions::default();
+        client.open_many("b", &["k"], &options).await;
+        client.open_prefix("b", "", &options).await.unwrap();
+        let handle = client.open("b", "k", &options).await.unwrap();
+        handle.load().await.unwrap();
+        handle.read_at(0, &mut [0]).await.unwrap();
+        let buffer = client.buffer(1).await.unwrap();
+        handle.read_into(0, buffer).await.1.unwrap();
+        handle.read_to_device(0, &handle_region).await.unwrap();
+        handle.view(0..1).await.unwrap();
+        handle.close().await;
     });
     let client = clone_client();
     assert_spawnable(async move {

@@ -150,7 +150,7 @@ impl Holder<'_> {
         };
         for number in 0..KEPT_OBJECTS {
             let key = format!("kept/{number}");
-            let object = self.store_and_open(&session, &key, 4 << 10, false).await?;
+            let object = self.store_and_open(&session, &key, 64 << 10, false).await?;
             session.kept_objects.push(object);
         }
         Ok(session)

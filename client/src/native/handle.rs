@@ -53,6 +53,8 @@ struct HandleInner {
     binding: RwLock<Option<Arc<Binding>>>,
     /// Held while the object is opened again, so that concurrent reads do that only once.
     reopen_lock: tokio::sync::Mutex<()>,
+    /// Held during a load, since a second one would replace the first one's grants.
+    load_lock: tokio::sync::Mutex<()>,
     copy: RwLock<Option<Arc<LoadedCopy>>>,
     validation_failures: AtomicU64,
 }
@@ -140,6 +142,7 @@ impl ObjectHandle {
     /// Has the gateway load the object for one-sided reads. Fails with the code
     /// `OneSidedUnavailable` and the reason if that is impossible; reads by request still work.
     pub async fn load(&self) -> Result<(), Error> {
+        let _guard = self.inner.load_lock.lock().await;
         if self.loaded_copy().is_some() {
             return Ok(());
         }
@@ -149,8 +152,24 @@ impl ObjectHandle {
                            verbs.";
             return Err(permanent_error(ONE_SIDED_UNAVAILABLE, message.to_owned()));
         };
-        let copy = LoadedCopy::load(&self.inner.client, pin, self.size(), &self.inner.options);
-        replace_locked(&self.inner.copy, Some(Arc::new(copy.await?)));
+        let (inner, (unmap_signal, withdrawal)) = (&self.inner, tokio::sync::oneshot::channel());
+        let copy = LoadedCopy::load(
+            &inner.client,
+            pin,
+            self.size(),
+            &inner.options,
+            unmap_signal,
+        );
+        replace_locked(&inner.copy, Some(Arc::new(copy.await?)));
+        // The gateway no longer accounts for a withdrawn copy, so even an idle handle must unmap it.
+        let inner = Arc::downgrade(inner);
+        tokio::spawn(async move {
+            let _ = withdrawal.await;
+            if let Some(inner) = inner.upgrade() {
+                let mut copy = inner.copy.write().unwrap_or_else(PoisonError::into_inner);
+                copy.take_if(|copy| copy.is_withdrawn());
+            }
+        });
         Ok(())
     }
 
@@ -181,9 +200,8 @@ impl ObjectHandle {
     /// the read needs `read_at`. A revocation is noticed only while the client's runtime runs.
     pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         let length = self.clamp_length(offset, destination.len());
-        let copy = read_lock(&self.inner.copy);
-        let is_valid = copy
-            .as_ref()?
+        let is_valid = self
+            .loaded_copy()?
             .copy_mapped(offset.min(self.size()), &mut destination[..length])?;
         self.record_validation(is_valid).then_some(length)
     }
@@ -266,15 +284,8 @@ impl ObjectHandle {
     }
 
     fn loaded_copy(&self) -> Option<Arc<LoadedCopy>> {
-        let mut copy = read_lock(&self.inner.copy).clone();
-        if copy.take_if(|copy| copy.is_withdrawn()).is_some() {
-            // Unmap the copy, whose memory the gateway no longer accounts for.
-            let stored_copy = self.inner.copy.write();
-            stored_copy
-                .unwrap_or_else(PoisonError::into_inner)
-                .take_if(|copy| copy.is_withdrawn());
-        }
-        copy
+        let copy = read_lock(&self.inner.copy).clone();
+        copy.filter(|copy| !copy.is_withdrawn())
     }
 
     fn record_validation(&self, is_valid: bool) -> bool {

@@ -32,7 +32,7 @@ use tenfour_types::native::{
     Sealer, Slot, ToClient, ToGateway, VersionEntry, Welcome, response, slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
@@ -82,13 +82,17 @@ impl RequestGrants {
     }
 }
 
-/// Sets a loaded copy's withdrawal flag when dropped: when the gateway withdraws the copy, the handle
-/// is closed, or the connection ends.
-pub(super) struct CopyGuard(pub(super) Arc<AtomicBool>);
+/// Withdraws a loaded copy when dropped: when the gateway withdraws the copy, the handle is closed,
+/// or the connection ends.
+pub(super) struct CopyGuard {
+    pub(super) is_withdrawn: Arc<AtomicBool>,
+    /// Dropping this sender wakes the task that unmaps the copy.
+    pub(super) _unmap_signal: oneshot::Sender<()>,
+}
 
 impl Drop for CopyGuard {
     fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
+        self.is_withdrawn.store(true, Ordering::Release);
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) struct SessionPin {
     /// The bucket, with the handle's selector.
     resource: String,
     key: String,
-    is_closed: AtomicBool,
+    pub(super) is_closed: AtomicBool,
     close_timeout: Duration,
     /// The pin may be dropped on a thread outside the runtime.
     runtime: tokio::runtime::Handle,

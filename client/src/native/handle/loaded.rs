@@ -17,6 +17,7 @@ use tenfour_rdma::{Connection, Provider, Remote};
 use tenfour_types::native::block_table::{BlockTable, TableKind};
 use tenfour_types::native::handles::{CopyAccess, GRANT_BYTES, ONE_SIDED_UNAVAILABLE};
 use tenfour_types::native::{HandleOperation, Response};
+use tokio::sync::oneshot;
 
 /// Maximum size of one READ.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -48,6 +49,7 @@ impl LoadedCopy {
         pin: &SessionPin,
         size: u64,
         options: &OpenOptions,
+        unmap_signal: oneshot::Sender<()>,
     ) -> Result<Self, Error> {
         let link: &Link = &pin.link;
         let connection = &link.core.connection;
@@ -58,10 +60,13 @@ impl LoadedCopy {
         let is_withdrawn = Arc::new(AtomicBool::new(false));
         {
             let mut state = link.core.state();
-            if state.is_dead {
+            if state.is_dead || pin.is_closed.load(Ordering::Relaxed) {
                 return Err(Error::Broken);
             }
-            let guard = CopyGuard(is_withdrawn.clone());
+            let guard = CopyGuard {
+                is_withdrawn: is_withdrawn.clone(),
+                _unmap_signal: unmap_signal,
+            };
             state.loaded_copies.insert(pin.id, guard);
         }
         let timeout = client.response_timeout(size as usize);
@@ -124,8 +129,8 @@ impl LoadedCopy {
 
     fn mapping(&self) -> Option<&Bytes> {
         match &self.source {
-            Source::Mapped(data) if !self.is_withdrawn() => Some(data),
-            _ => None,
+            Source::Mapped(data) => Some(data),
+            Source::Granted(..) => None,
         }
     }
 

@@ -49,6 +49,7 @@ impl Client {
                 options: options.clone(),
                 binding: RwLock::new(Some(Arc::new(binding))),
                 reopen_lock: tokio::sync::Mutex::default(),
+                load_lock: tokio::sync::Mutex::default(),
                 copy: RwLock::default(),
                 validation_failures: AtomicU64::new(0),
             }),

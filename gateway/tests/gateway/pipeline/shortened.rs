@@ -93,7 +93,7 @@ async fn small_clusters_serve_reads_and_writes_without_the_nodes_that_they_may_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_reader_follows_an_object_that_is_restriped() {
+async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
     let mut cluster = Cluster::start(4, 1).await;
     // Arrange the groups for 4+4 while they are empty, but store the object as 10+4.
     set_node_losses(&cluster, 2).await;
@@ -109,6 +109,8 @@ async fn slow_reader_follows_an_object_that_is_restriped() {
     put(&gateway, key.as_str(), body.clone()).await.unwrap();
     let mut reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
     let mut received = reader.next().await.unwrap().unwrap().to_vec();
+    let opened = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
+    let pinned = Box::new(opened).into_pinned(true).unwrap();
 
     set_node_losses(&cluster, 2).await;
     gateway.metadata().refresh_map().await.unwrap();
@@ -141,4 +143,10 @@ async fn slow_reader_follows_an_object_that_is_restriped() {
         received.extend_from_slice(&bytes.unwrap());
     }
     assert!(received == body);
+
+    let (mut reader, mut received) = (pinned.read((5, body.len() as u64)).0, Vec::new());
+    while let Some(bytes) = reader.next().await {
+        received.extend_from_slice(&bytes.unwrap());
+    }
+    assert!(received == body[5..]);
 }
