@@ -12,8 +12,8 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPa
 use tenfour_ops::NotReady;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::transfer::{
-    Authorize, AuthorizedBucket, Destination, OpenObject, PutResult, ReadError, ReadRange, Source,
-    WriteError,
+    Authorize, AuthorizedBucket, BatchLookup, BodyStream, Destination, OpenObject, PutResult,
+    ReadError, ReadRange, Source, WriteError,
 };
 use tenfour_ops::{AdminHandles, Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
 use tenfour_outbound::events::EventTargets;
@@ -116,6 +116,18 @@ impl Backend for Gateway {
         self.get_version(authorizer, key, version, range)
             .await
             .map(OpenObject::boxed)
+    }
+
+    async fn look_up_many(
+        &self,
+        authorizer: &dyn Authorize,
+        reads: &[(&ObjectKey, ReadRange)],
+    ) -> Result<BatchLookup, ReadError> {
+        Gateway::look_up_many(self, authorizer, reads).await
+    }
+
+    async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
+        Gateway::prefetch(self, bodies).await
     }
 
     async fn commit(

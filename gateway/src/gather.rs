@@ -8,8 +8,11 @@
 //! required blocks are fetched. The shards that a shortened stripe omits count among the ten.
 
 mod holders;
+mod many;
 mod plan;
 mod rebuild;
+
+pub(crate) use many::gather_many;
 
 use crate::memory::{Flow, MemoryExhausted};
 use crate::nodes::{FetchResponse, HealthView, Inbox, Link, NodeError};
@@ -473,23 +476,7 @@ impl Gather {
         checksum_table: &ShardTable,
     ) -> Result<Frozen, NodeError> {
         let bytes = grant.seal().await.into_buffer().freeze();
-        let expected_digest = self.row.digests.get(index.get());
-        let digest = shard_digest(
-            self.row.id,
-            index,
-            checksum_table.payload_bytes,
-            &checksum_table.block_sums,
-        );
-        let matches_row = checksum_table.payload_bytes as usize == self.row.shard_bytes()
-            && Some(&digest) == expected_digest;
-        let is_intact = verify_blocks(
-            &bytes,
-            range.start / CRC_BLOCK_BYTES,
-            &checksum_table.block_sums,
-        )
-        .is_ok();
-        let is_valid = (matches_row && is_intact) || is_planted(Bug::DigestIgnored);
-        if is_valid {
+        if are_blocks_intact(&self.row, index, range.start, &bytes, checksum_table) {
             Ok(bytes)
         } else {
             Err(NodeError::Rejected(ShardError::Damaged))
@@ -523,4 +510,20 @@ impl Gather {
         self.fetched_blocks.clear();
         Ok(chunks)
     }
+}
+
+/// Whether the blocks at `offset` of a shard match the checksum table, and the table matches the
+/// stripe's row.
+fn are_blocks_intact(
+    row: &StripeRow,
+    index: ShardIndex,
+    offset: usize,
+    blocks: &[u8],
+    table: &ShardTable,
+) -> bool {
+    let digest = shard_digest(row.id, index, table.payload_bytes, &table.block_sums);
+    let matches_row = table.payload_bytes as usize == row.shard_bytes()
+        && Some(&digest) == row.digests.get(index.get());
+    let is_intact = verify_blocks(blocks, offset / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
+    (matches_row && is_intact) || is_planted(Bug::DigestIgnored)
 }

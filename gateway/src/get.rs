@@ -4,6 +4,7 @@
 //! bytes are verified against the digests committed with that version. When only part of a lost
 //! shard is reconstructed, the ten input shards are verified instead.
 
+mod batch;
 mod buffer;
 mod encrypted;
 mod pin;
@@ -12,7 +13,7 @@ mod range;
 mod version;
 
 use crate::cache::{PAGE_BYTES, Pages, StripeRange};
-use crate::commit::QueryError;
+use crate::commit::{Authorization, QueryError};
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
 use crate::memory::readahead_pool::ReadaheadHandle;
@@ -27,6 +28,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::{DataKey, PACKAGE_PLAINTEXT_BYTES, stored_bytes};
+use tenfour_metadata_client::ReadTicket;
 use tenfour_metadata_client::api::index::VersionedIndexResponse;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segment};
 use tenfour_ops::counters::increment;
@@ -123,10 +125,22 @@ impl Gateway {
                 break lookup_result;
             }
         };
+        let lookup = (object_view(response)?, ticket);
+        let read = (key, version, requested_range);
+        self.open_view(authorizer, &authorization, read, lookup)
+    }
+
+    /// Opens the version that a lookup has found.
+    fn open_view(
+        &self,
+        authorizer: &dyn Authorize,
+        authorization: &Authorization,
+        (key, version, requested_range): (&ObjectKey, Option<VersionRef>, ReadRange),
+        (view, ticket): (Option<ObjectView>, ReadTicket),
+    ) -> Result<OpenObject<ObjectReader>, ReadError> {
         let has_versions = authorization.bucket.has_versions();
         // An unversioned bucket has only the null version.
-        let view = object_view(response)?
-            .filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
+        let view = view.filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
         let not_found_error = if version.is_some() {
             ReadError::NoSuchVersion
         } else {
@@ -166,7 +180,7 @@ impl Gateway {
             gateway: self.clone(),
             object: ObjectVersion::new(
                 self,
-                &authorization,
+                authorization,
                 key,
                 (manifest.version, object_version_id),
             ),
@@ -268,6 +282,10 @@ impl BodyStream for ObjectReader {
             }
             return result.transpose();
         }
+    }
+
+    fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
+        Some(self)
     }
 
     fn unlock(&mut self, key: DataKey) {
@@ -377,6 +395,10 @@ impl ObjectReader {
             &self.object,
             self.delivered_offset < self.end,
         );
+        self.park();
+    }
+
+    fn park(&mut self) {
         if !self.buffer.is_empty() {
             let readahead = self.gateway.shared.memory.readahead_pool();
             self.parked_buffer =

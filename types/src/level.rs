@@ -119,6 +119,10 @@ pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 /// it: the cluster map allows no other shape than 10+4 before.
 pub const SHORTENED_STRIPES: Level = Level(4);
 
+/// From this level on, a gateway may look up many objects with one query, and fetch from many
+/// shards with one message ([`ToNode::FetchMany`](crate::shard_service::ToNode::FetchMany)).
+pub const BATCHED_READS_LEVEL: Level = Level(4);
+
 /// The number of variants that a sent or stored enum had at each released level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

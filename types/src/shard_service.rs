@@ -36,6 +36,10 @@ const NO_NODE: NodeId = NodeId(0);
 pub const COPIES_PER_PAGE_MAX: u16 = 320;
 /// Maximum bytes of an encoded [`Topology`] in one response, so that it fits into a message.
 pub const TOPOLOGY_CHUNK_BYTES: usize = 12 << 10;
+/// Maximum number of ranges in one [`ToNode::FetchMany`], so that it fits into a message.
+pub const FETCH_MANY_RANGES_MAX: usize = 200;
+/// Maximum total length of the ranges in one [`ToNode::FetchMany`], bytes.
+pub const FETCH_MANY_BYTES_MAX: usize = 2 << 20;
 
 /// A client's greeting, sent as the connection's private data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -98,6 +102,14 @@ pub struct ShardRef {
     pub disk: DiskId,
     /// Distinguishes different contents under the same stripe and index.
     pub digest: Digest,
+}
+
+/// Whole blocks of a shard, as in [`ToNode::Fetch`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BlockRange {
+    pub shard: ShardRef,
+    pub offset: u32,
+    pub bytes: u32,
 }
 
 /// A message to a node.
@@ -189,6 +201,16 @@ pub enum ToNode {
         /// Offset of the chunk, in bytes.
         offset: u32,
     },
+    /// Like `FetchUnverified` for each range, with one WRITE and one response. A node that is short
+    /// of memory responds with `Overloaded` instead of waiting. Requires feature level 4.
+    FetchMany {
+        /// Echoed in the response.
+        request: u32,
+        /// The sender must choose them so that the block tables of their shards fit in one message.
+        ranges: Vec<BlockRange>,
+        /// Receives the ranges one after the other; exactly as long as all of them together.
+        destination: Remote,
+    },
 }
 
 impl Wire for ToNode {
@@ -248,6 +270,13 @@ pub enum FromNode {
         /// means that the node has no topology.
         chunk: Vec<u8>,
     },
+    /// Response to `FetchMany`. The memory of a range that failed has unspecified contents.
+    FetchedMany {
+        /// Id of the request.
+        request: u32,
+        /// In request order.
+        results: Vec<Result<ShardTable, ShardError>>,
+    },
 }
 
 impl Wire for FromNode {
@@ -259,6 +288,10 @@ impl FromNode {
     pub fn request_id(&self) -> Option<u32> {
         match self {
             Self::Fetched {
+                request: request_id,
+                ..
+            }
+            | Self::FetchedMany {
                 request: request_id,
                 ..
             }

@@ -60,6 +60,8 @@ pub struct Counters {
     pub gets: AtomicU64,
     /// Stripe reads that were shared with concurrent requests for the same bytes.
     pub shared_reads: AtomicU64,
+    /// Requests to nodes that fetched the ranges of a batch of reads together.
+    pub batched_fetches: AtomicU64,
     /// Stripes that became durable.
     pub stripes: AtomicU64,
     /// Durable stripes that are shared by several small objects.
@@ -139,6 +141,7 @@ impl Counters {
             ("gets", &self.gets),
             ("shared_lookups", &self.shared_lookups),
             ("shared_reads", &self.shared_reads),
+            ("batched_fetches", &self.batched_fetches),
             ("stripes", &self.stripes),
             ("shared_stripes", &self.shared_stripes),
             ("packed_objects", &self.packed_objects),

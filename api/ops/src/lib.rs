@@ -15,6 +15,7 @@ pub mod actions;
 pub mod amend;
 pub mod attributes;
 pub mod audit;
+pub mod batch;
 pub mod buckets;
 pub mod checksum;
 pub mod condition_keys;
@@ -52,8 +53,8 @@ pub use not_ready::NotReady;
 
 use crate::counters::Counters;
 use crate::transfer::{
-    AccessError, Authorize, AuthorizedBucket, Destination, OpenObject, PutResult, ReadError,
-    ReadRange, Source, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, Destination, OpenObject,
+    PutResult, ReadError, ReadRange, Source, WriteError,
 };
 use encryption::EncryptionSettings;
 use std::sync::Arc;
@@ -144,6 +145,21 @@ pub trait Backend: Send + Sync + 'static {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError>;
+    /// Opens the current versions of many objects of one bucket, with few metadata queries.
+    /// `authorizer` only resolves the bucket: the caller must authorize each key against the returned
+    /// configuration. Front ends use [`batch::open_many`], which does that.
+    async fn look_up_many(
+        &self,
+        _authorizer: &dyn Authorize,
+        reads: &[(&ObjectKey, ReadRange)],
+    ) -> Result<BatchLookup, ReadError> {
+        Ok(BatchLookup::skipped(self.config(), reads.len()))
+    }
+    /// Starts reading unread bodies together, with few requests to the nodes. Returns a result for
+    /// each; a body that failed must not be read.
+    async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
+        vec![Ok(()); bodies.len()]
+    }
     /// Commits one command to the metadata group of `key`. If the authorization turns out to be
     /// stale, the command is built again with a new id.
     async fn commit(

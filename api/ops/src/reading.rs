@@ -302,7 +302,7 @@ pub(super) async fn with_object_state<'a>(
 
 /// Whether `error` would reveal that a key or version is missing to a requester that may not list
 /// the bucket's keys or versions.
-fn must_hide_absence(
+pub(super) fn must_hide_absence(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,

@@ -394,11 +394,31 @@ impl<B: BodyStream + 'static> OpenObject<B> {
     }
 }
 
+/// The result of [`Backend::look_up_many`](crate::Backend::look_up_many).
+pub struct BatchLookup {
+    /// A configuration at least as new as any that the objects' metadata groups had seen.
+    pub config: Arc<Config>,
+    /// In request order. `None` if the key was not looked up, and needs a read of its own.
+    pub objects: Vec<Option<Result<OpenObject, ReadError>>>,
+}
+
+impl BatchLookup {
+    /// Returns a lookup in which none of `count` keys was looked up.
+    pub fn skipped(config: Arc<Config>, count: usize) -> Self {
+        let objects = (0..count).map(|_| None).collect();
+        Self { config, objects }
+    }
+}
+
 /// The body of an outgoing object.
 #[async_trait::async_trait]
 pub trait BodyStream: Send {
     /// Supplies the key of an encrypted object. Must be called before the first read.
     fn unlock(&mut self, _: DataKey) {}
+    /// Lets a backend recognize its own bodies in [`Backend::prefetch`](crate::Backend::prefetch).
+    fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
+        None
+    }
     /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
     /// Turns an unread body of a whole object into a pin of its version, or returns `None` if the

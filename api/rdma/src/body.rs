@@ -35,7 +35,7 @@ const RATE_CHECK_WINDOW: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lifetime of a chunk's grant. It exceeds every idle timeout that applies to a client.
-const GRANT_TTL: Duration = Duration::from_secs(600);
+pub(super) const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
 pub(super) struct ExpectedDigests {
@@ -88,8 +88,8 @@ pub(super) struct Body<'a> {
 }
 
 enum Transfer<'a> {
-    /// The slot's buffer, and the unread range in it.
-    Inline(&'a Buffer, Range<usize>),
+    /// The slot's buffer or a batch item's body, and the unread range in it.
+    Inline(&'a [u8], Range<usize>),
     Push(PushTransfer<'a>),
     Pull(PullTransfer),
 }
@@ -132,12 +132,15 @@ impl<'a> Body<'a> {
         }
         let transfer = match content.mode {
             TransferMode::Inline => {
-                let slot_request = state
-                    .slot
-                    .as_ref()
-                    .filter(|slot_request| slot_request.content_range.len() as u64 == size);
-                let slot_request = slot_request.ok_or(SourceError::Truncated)?;
-                Transfer::Inline(&slot_request.buffer, slot_request.content_range.clone())
+                let (buffer, range): (&[u8], _) = match (&state.item_body, &state.slot) {
+                    (Some(body), _) => (body, 0..body.len()),
+                    (None, Some(slot)) => (&slot.buffer, slot.content_range.clone()),
+                    (None, None) => return Err(SourceError::Truncated.into()),
+                };
+                if range.len() as u64 != size {
+                    return Err(SourceError::Truncated.into());
+                }
+                Transfer::Inline(buffer, range)
             }
             TransferMode::Push => {
                 let follow_ups = state.follow_ups.as_mut().ok_or(SourceError::Truncated)?;

@@ -72,6 +72,8 @@ pub(super) struct RequestState {
     pub(super) id: u32,
     pub(super) slot: Option<SlotRequest>,
     pub(super) follow_ups: Option<mpsc::Receiver<FollowUp>>,
+    /// The body of an item of a `PutMany`.
+    pub(super) item_body: Option<Frozen>,
     /// The SSE-C key for the object.
     pub(super) customer_key: Option<CustomerKey>,
     /// The transports that carried the request's shards.
@@ -89,6 +91,8 @@ pub(super) struct AuditInfo {
     /// Collects the authorization decisions.
     pub(super) request_context: Option<RequestContext>,
     is_audit_log_unavailable: bool,
+    /// The position of an item in its batch.
+    pub(super) entry_index: usize,
 }
 
 impl RequestState {
@@ -97,6 +101,7 @@ impl RequestState {
             id,
             slot: slot_request,
             follow_ups: None,
+            item_body: None,
             customer_key: None,
             transports: Transports::default(),
             started_at: Instant::now(),
@@ -146,6 +151,7 @@ impl SessionContext {
             path,
             request_context: Some(request_context),
             is_audit_log_unavailable,
+            entry_index: 0,
         };
         if is_audit_log_unavailable {
             return Err(
@@ -162,11 +168,14 @@ impl SessionContext {
     /// Sends the response. If the request arrived in a slot, grants that slot to the client again.
     pub(super) async fn finish(
         &self,
-        state: RequestState,
+        mut state: RequestState,
         result: Result<Response, Rejection>,
         final_write: FinalWrite,
     ) {
-        if self.shared.audit.is_enabled() {
+        if matches!(result, Ok(Response::BatchDone)) {
+            // The batch's items were recorded instead.
+            state.metrics = None;
+        } else if self.shared.audit.is_enabled() {
             self.write_audit_record(&state, &result);
         }
         let outcome = Outcome::from_result(&result, state.started_at);
@@ -215,6 +224,23 @@ impl SessionContext {
         }
     }
 
+    /// Audits and counts an item of a batch as a request of its own.
+    pub(super) fn finish_item(&self, state: &RequestState, result: &Result<Response, Rejection>) {
+        if self.shared.audit.is_enabled() {
+            self.write_audit_record(state, result);
+        }
+        if let Some(metrics) = &state.metrics {
+            let outcome = Outcome::from_result(result, state.started_at);
+            let request_id = || self.request_id(state.id);
+            metrics.record(
+                &self.shared.request_counters,
+                state.started_at,
+                &outcome,
+                request_id,
+            );
+        }
+    }
+
     /// Writes the audit record. The native protocol has error codes, but no HTTP status.
     fn write_audit_record(
         &self,
@@ -241,7 +267,7 @@ impl SessionContext {
             transport: "rdma",
             access_key: Some(&self.requester.access_key),
             verdict: verdict.as_ref(),
-            entry_index: 0,
+            entry_index: audit.entry_index,
             version_id: None,
             arguments: None,
             method: audit.method,
@@ -260,6 +286,8 @@ impl SessionContext {
 fn method_name(operation: &Operation) -> &'static str {
     match operation {
         Operation::Get { .. } | Operation::GetCrc64 { .. } => "GET",
+        Operation::GetMany { .. } => "GET MANY",
+        Operation::PutMany { .. } => "PUT MANY",
         Operation::Head(_) => "HEAD",
         Operation::Handle(native::HandleOperation::Load) => "LOAD",
         Operation::Handle(native::HandleOperation::Close) => "CLOSE",

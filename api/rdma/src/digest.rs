@@ -1,6 +1,7 @@
 //! Computes the digest with which a client verifies the data of a GET.
 
 use tenfour_erasure::{crc64, crc64_combine};
+use tenfour_ops::transfer::OpenObject;
 use tenfour_types::native::crc64_digest;
 use tenfour_types::{Checksum, ChecksumKind};
 
@@ -14,6 +15,17 @@ pub(super) enum Digester {
 }
 
 impl Digester {
+    pub(super) fn for_read(object: &OpenObject, uses_crc64: bool) -> Self {
+        if !uses_crc64 {
+            return Self::Blake3(Box::default());
+        }
+        let is_whole_plaintext =
+            object.range == (0, object.manifest.size) && object.attributes.encryption.is_none();
+        stored_crc64(&object.manifest.checksums)
+            .filter(|_| is_whole_plaintext)
+            .map_or(Self::Crc64(0), Self::StoredCrc64)
+    }
+
     pub(super) fn update(&mut self, data: &[u8]) {
         match self {
             Self::Blake3(hasher) => {

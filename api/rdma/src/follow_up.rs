@@ -1,7 +1,9 @@
 //! Follow-up messages that a client sends for a request in flight: notices that a chunk was
-//! written, further parts of a CompleteUpload's part list, and credit for more listing entries.
+//! written, further parts of a CompleteUpload's part list, the items of a batch, and credit for more
+//! listing entries.
 
 use tenfour_types::limits::PARTS_MAX;
+use tenfour_types::native::batch::{BATCH_ITEMS_MAX, ITEM_MESSAGES_MAX, ReadItem, WriteItem};
 use tenfour_types::native::{
     CHUNKS_OPEN_MAX, LIST_WINDOW_MAX, NamedPart, Operation, PARTS_PER_MESSAGE_MAX, TransferMode,
 };
@@ -11,6 +13,8 @@ pub(super) enum FollowUp {
     ChunkWritten(u32),
     Parts(Vec<NamedPart>),
     ListingCredit(u32),
+    ReadItems(Vec<ReadItem>),
+    WriteItems(Vec<WriteItem>),
 }
 
 /// The queue for a request's follow-up messages, and the kind that it accepts.
@@ -22,6 +26,9 @@ pub(super) enum FollowUpKind {
     ChunkWritten,
     Parts,
     ListingCredit,
+    ReadItems,
+    /// The items of a `PutMany`, and then the notice that their bodies were written.
+    WriteItems,
 }
 
 impl FollowUpKind {
@@ -32,15 +39,23 @@ impl FollowUpKind {
             }
             Operation::List { .. } => Some(Self::ListingCredit),
             Operation::CompleteUpload { .. } => Some(Self::Parts),
+            Operation::GetMany { .. } => Some(Self::ReadItems),
+            Operation::PutMany { .. } => Some(Self::WriteItems),
             _ => None,
         }
     }
 
     pub(super) fn accepts(self, follow_up: &FollowUp) -> bool {
         match (self, follow_up) {
-            (Self::ChunkWritten, FollowUp::ChunkWritten(_))
+            (Self::ChunkWritten | Self::WriteItems, FollowUp::ChunkWritten(_))
             | (Self::ListingCredit, FollowUp::ListingCredit(_)) => true,
             (Self::Parts, FollowUp::Parts(parts)) => parts.len() <= PARTS_PER_MESSAGE_MAX,
+            (Self::ReadItems, FollowUp::ReadItems(items)) => {
+                (1..=BATCH_ITEMS_MAX).contains(&items.len())
+            }
+            (Self::WriteItems, FollowUp::WriteItems(items)) => {
+                (1..=BATCH_ITEMS_MAX).contains(&items.len())
+            }
             _ => false,
         }
     }
@@ -50,6 +65,7 @@ impl FollowUpKind {
         match self {
             Self::ChunkWritten => CHUNKS_OPEN_MAX,
             Self::Parts => (PARTS_MAX as usize).div_ceil(PARTS_PER_MESSAGE_MAX),
+            Self::ReadItems | Self::WriteItems => ITEM_MESSAGES_MAX,
             Self::ListingCredit => LIST_WINDOW_MAX as usize,
         }
     }

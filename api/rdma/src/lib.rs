@@ -3,7 +3,7 @@
 //!
 //! Start at [`RdmaServer`] in `server`, which accepts connections and limits their memory. `login`
 //! authenticates a connection, and `session` dispatches its concurrent requests to `objects`,
-//! `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
+//! `batch`, `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
 //! `body` receives the data of a PUT. `handles` serves open objects, and `copies` holds those that
 //! clients read one-sidedly.
 //!
@@ -13,6 +13,7 @@
 //! Invariants: no request is served before the login; the server never acts on memory that a client
 //! can still change; and no client can access another client's memory.
 
+mod batch;
 mod body;
 mod buckets;
 mod channel;

@@ -2,7 +2,7 @@
 
 use crate::body::{Body, ExpectedDigests};
 use crate::context::{FinalWrite, RequestState, SessionContext};
-use crate::digest::{Digester, stored_crc64};
+use crate::digest::Digester;
 use crate::encryption;
 use crate::memory::MemoryPermit;
 use std::collections::VecDeque;
@@ -322,6 +322,7 @@ impl SessionContext {
             }
             ReadOutcome::Open(requested_range, open_object) => (requested_range, open_object),
         };
+        let digester = Digester::for_read(&open_object, uses_crc64);
         let OpenObject {
             manifest,
             attributes,
@@ -341,14 +342,6 @@ impl SessionContext {
             );
             return Err(Rejection::new("InvalidRequest", message));
         }
-        let digester = if uses_crc64 {
-            let is_whole_plaintext = range == (0, manifest.size) && attributes.encryption.is_none();
-            stored_crc64(&manifest.checksums)
-                .filter(|_| is_whole_plaintext)
-                .map_or(Digester::Crc64(0), Digester::StoredCrc64)
-        } else {
-            Digester::Blake3(Box::default())
-        };
         let mut writer = ClientMemoryWriter::new(self, destination, range_bytes, digester);
         while writer.remaining() > 0 {
             match body.next().await {
@@ -511,7 +504,10 @@ impl SessionContext {
     }
 }
 
-fn reported_part_count(requested_range: ReadRange, part_count: Option<u32>) -> Option<u32> {
+pub(super) fn reported_part_count(
+    requested_range: ReadRange,
+    part_count: Option<u32>,
+) -> Option<u32> {
     if matches!(requested_range, ReadRange::Part(_)) {
         part_count
     } else {
@@ -521,7 +517,7 @@ fn reported_part_count(requested_range: ReadRange, part_count: Option<u32>) -> O
 
 /// Writes a GET's data into the client's memory. The data is copied once into the server's
 /// registered memory, and hashed there.
-struct ClientMemoryWriter<'a> {
+pub(super) struct ClientMemoryWriter<'a> {
     context: &'a SessionContext,
     destination: Option<Remote>,
     total_bytes: u64,
@@ -530,7 +526,7 @@ struct ClientMemoryWriter<'a> {
     chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
     pending_writes: VecDeque<(Completion<()>, MemoryPermit)>,
-    digester: Digester,
+    pub(super) digester: Digester,
 }
 
 struct Chunk {
@@ -541,7 +537,7 @@ struct Chunk {
 }
 
 impl<'a> ClientMemoryWriter<'a> {
-    fn new(
+    pub(super) fn new(
         context: &'a SessionContext,
         destination: Option<Remote>,
         bytes: u64,
@@ -562,7 +558,7 @@ impl<'a> ClientMemoryWriter<'a> {
         self.total_bytes - self.copied_bytes
     }
 
-    async fn push(&mut self, mut data: &[u8]) -> Result<(), Rejection> {
+    pub(super) async fn push(&mut self, mut data: &[u8]) -> Result<(), Rejection> {
         while !data.is_empty() {
             if self.remaining() == 0 {
                 return Err(ReadError::Unavailable(
@@ -655,6 +651,18 @@ impl<'a> ClientMemoryWriter<'a> {
         )
     }
 
+    /// Posts the last chunk, and waits until the data is in the client's memory.
+    pub(super) async fn flush(mut self) -> Result<(), Rejection> {
+        if let Some(chunk) = self.chunk.take() {
+            self.post(chunk).await?;
+        }
+        // WRITEs complete in order.
+        match self.pending_writes.back_mut() {
+            Some((completion, _)) => completion.await.map_err(connection_lost_error),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the digest of all data, and the last chunk, which is posted with the response.
     fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last_chunk = self.chunk.take();
@@ -669,6 +677,6 @@ impl<'a> ClientMemoryWriter<'a> {
 }
 
 /// This error never reaches the client, since the connection has failed.
-fn connection_lost_error(error: OperationError) -> Rejection {
+pub(super) fn connection_lost_error(error: OperationError) -> Rejection {
     OpError::Metadata(format!("lost the connection to the client: {error}")).into()
 }

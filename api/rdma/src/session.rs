@@ -257,6 +257,12 @@ impl Session {
                 self.handle_follow_up(id, FollowUp::ChunkWritten(chunk))
             }
             ToGateway::MoreParts { id, parts } => self.handle_follow_up(id, FollowUp::Parts(parts)),
+            ToGateway::ReadItems { id, items } => {
+                self.handle_follow_up(id, FollowUp::ReadItems(items))
+            }
+            ToGateway::WriteItems { id, items } => {
+                self.handle_follow_up(id, FollowUp::WriteItems(items))
+            }
             ToGateway::MoreEntries { id, messages } => {
                 self.handle_follow_up(id, FollowUp::ListingCredit(messages))
             }
@@ -330,6 +336,9 @@ impl Session {
                 follow_ups: follow_up_receiver,
                 ..RequestState::new(request_id, slot_request)
             };
+            if request.bucket == native::batch::PROBE_RESOURCE {
+                return context.finish(state, Ok(Response::BatchDone), None).await;
+            }
             if let Err(error) = context.start_request(&mut state, &request) {
                 return context.finish(state, Err(error), None).await;
             }
@@ -413,6 +422,12 @@ impl SessionContext {
             Operation::Get { read, destination } | Operation::GetCrc64 { read, destination } => {
                 let request = (read, destination, uses_crc64);
                 return Box::pin(self.get(&access, (&key, version_selector), request, state)).await;
+            }
+            Operation::GetMany { count, destination } => {
+                Box::pin(self.get_many(&access, version_selector, count, destination, state)).await
+            }
+            Operation::PutMany { count } => {
+                Box::pin(self.put_many(&access, version_selector, count, state)).await
             }
             Operation::Head(read) => match version_selector {
                 VersionSelector::Open(version) => {

@@ -132,7 +132,7 @@ impl std::error::Error for NotConnected {
 }
 
 /// A failed attempt.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Failure {
     pub(crate) error: Error,
     /// Whether the request may have taken effect.

@@ -26,6 +26,7 @@ use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, DeviceGrant, Domain, Endpoint, Frozen, Grant,
     Open, OperationError, ReadGrant, Received, Remote,
 };
+use tenfour_types::native::batch::ItemResult;
 use tenfour_types::native::login::{Secrets, SigningKey, format_access_key, format_date};
 use tenfour_types::native::{
     CustomerKey, Entry, Greeting, HEADER_BYTES, Login, LoginResponse, Opener, Refusal, Response,
@@ -51,6 +52,8 @@ pub(super) enum Event {
     Entries(Vec<Entry>),
     /// A batch of version listing entries.
     Versions(Vec<VersionEntry>),
+    /// The results of the next items of a batch.
+    ItemResults(Vec<ItemResult>),
     /// The final response, with the request's grants.
     Reply(Box<Reply>),
     /// The connection died, so no response will come. Returns the request's grants to the caller.
@@ -110,7 +113,8 @@ impl From<UnsentRequest> for Failure {
 
 pub(super) struct PendingRequest {
     /// Sends events to the caller. The channel is unbounded, but the protocol limits what can be
-    /// queued for a request to 4 chunk messages, 16 listing messages and one response.
+    /// queued for a request to 4 chunk messages, 16 listing messages or the results of one batch, and
+    /// one response.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
@@ -147,6 +151,8 @@ impl LinkCore {
 pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
     pub(super) digest_kind: DigestKind,
+    /// Whether the gateway supports batches, once it has been asked.
+    pub(super) supports_batches: tokio::sync::OnceCell<bool>,
     sealer: tokio::sync::Mutex<Sealer>,
     request_permits: Arc<Semaphore>,
     /// Sent with object requests; set only if the connection is encrypted.
@@ -290,6 +296,7 @@ impl Link {
         Arc::new(Self {
             core,
             digest_kind,
+            supports_batches: tokio::sync::OnceCell::new(),
             sealer: tokio::sync::Mutex::new(sealer),
             request_permits,
             customer_key,

@@ -133,7 +133,9 @@ impl Client {
                     };
                 }
                 Event::Broken(_) => return Err(Failure::connection_broken(false)),
-                Event::ChunkDestination(..) => return Err(unexpected_response()),
+                Event::ChunkDestination(..) | Event::ItemResults(_) => {
+                    return Err(unexpected_response());
+                }
             }
         }
     }

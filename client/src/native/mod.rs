@@ -31,6 +31,7 @@
 //! # }
 //! ```
 
+mod batch;
 mod buckets;
 mod config;
 mod device;
@@ -50,6 +51,7 @@ mod shared_link;
 mod uploads;
 mod versions;
 
+pub use batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL, GetItem, GotItem, GotMany, PutItem};
 pub use config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutMode, PutOptions, RetryPolicy,
 };

@@ -335,7 +335,7 @@ pub(super) fn parse_read_response(
     ))
 }
 
-async fn verify_read(
+pub(super) async fn verify_read(
     response: Response,
     buffer: &[u8],
     transport_info: Served,

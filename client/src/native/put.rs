@@ -139,17 +139,22 @@ impl PutCall<'_> {
         Ok(())
     }
 
-    /// Builds the request for a body of this size and digest.
-    pub(super) fn request(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Request {
+    /// Describes a body of this size and digest.
+    pub(super) fn content(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Content {
         let options = self.options;
-        let content = Content {
+        Content {
             size: body_len as u64,
             digest,
             md5: options.md5,
             checksum: options.checksum.clone(),
             checksum_kind: options.keep,
             mode,
-        };
+        }
+    }
+
+    /// Builds the request for a body of this size and digest.
+    pub(super) fn request(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Request {
+        let (options, content) = (self.options, self.content(body_len, digest, mode));
         let operation = match self.target {
             PutDestination::Object => Operation::Put {
                 headers: options.headers.clone(),
@@ -280,7 +285,7 @@ impl PutAttempt<'_> {
                 Event::Broken(_) => {
                     return Err(Failure::connection_broken(written_bytes == self.body.len()));
                 }
-                Event::Entries(_) | Event::Versions(_) => return Err(unexpected_response()),
+                _ => return Err(unexpected_response()),
             }
         }
     }

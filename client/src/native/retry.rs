@@ -14,6 +14,7 @@
 //! | PUT without a precondition, or with `If-Match: *` | only with `RetryPolicy::overwrite` | the retry could overwrite another client's acknowledged write. The caller gets [`super::Error::OutcomeUnknown`] |
 //! | DELETE without a precondition | only with `RetryPolicy::overwrite` | likewise, it could delete another client's write |
 //! | a push that broke before its last chunk was written | yes, with any precondition | the gateway commits nothing until it has every byte |
+//! | an item of a batch | as the single call | only the items that failed are sent again |
 //! | upload a part | yes | it stores the same bytes under the same part number, and only the upload's creator uses its id |
 //! | complete an upload | yes | completing it again returns the same result and changes nothing |
 //! | abort an upload | yes | `NoSuchUpload` on a retry means that the abort succeeded |

@@ -18,7 +18,9 @@ use tenfour_rdma::{
     WHILE_CONNECTED,
 };
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
-use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, ShardTable, ToNode};
+use tenfour_types::shard_service::{
+    BlockRange, FromNode, ShardError, ShardRef, ShardTable, ToNode,
+};
 use tenfour_types::{DiskId, Epoch, Level, NodeId, Wire};
 use tokio::sync::oneshot;
 
@@ -51,6 +53,13 @@ pub(crate) struct StoreResponse {
 pub(crate) struct FetchResponse {
     pub(crate) tag: usize,
     pub(crate) result: Result<(Grant, ShardTable), NodeError>,
+}
+
+/// The response to [`Link::fetch_many`]: the memory that the node wrote to, and a result for each
+/// range. `None` if the connection failed.
+pub(crate) struct FetchManyResponse {
+    pub(crate) tag: usize,
+    pub(crate) result: Option<(Grant, Vec<Result<ShardTable, ShardError>>)>,
 }
 
 pub(crate) struct Link {
@@ -93,6 +102,12 @@ pub(crate) enum Waiter {
     Fetch {
         grant: Grant,
         inbox: Arc<Inbox<FetchResponse>>,
+        tag: usize,
+    },
+    /// A fetch of many ranges, with its destination memory.
+    FetchMany {
+        grant: Grant,
+        inbox: Arc<Inbox<FetchManyResponse>>,
         tag: usize,
     },
     /// Any other request.
@@ -239,18 +254,7 @@ impl Link {
         tag: usize,
     ) -> Result<(), NodeError> {
         let (offset, bytes) = (range.start as u32, range.len() as u32);
-        // The node's write access has no deadline: a disk may hang for any length of time, and the
-        // node writes the data once the disk recovers.
-        let grant = self
-            .connection
-            .grant_write(buffer, 0..range.len(), WHILE_CONNECTED);
-        let grant = grant.map_err(|error| {
-            if error.is_retryable() {
-                NodeError::Busy
-            } else {
-                NodeError::Disconnected
-            }
-        })?;
+        let grant = self.grant_write(buffer, range.len())?;
         let destination = grant.remote();
         let waiter = Waiter::Fetch {
             grant,
@@ -284,6 +288,41 @@ impl Link {
                     bytes,
                     destination,
                 }
+            }
+        })
+    }
+
+    /// Asks the node to write the ranges one after the other to `buffer`, which they must fill. The
+    /// caller must verify the data.
+    pub(crate) fn fetch_many(
+        &self,
+        ranges: Vec<BlockRange>,
+        buffer: Buffer,
+        inbox: &Arc<Inbox<FetchManyResponse>>,
+        tag: usize,
+    ) -> Result<(), NodeError> {
+        let bytes = buffer.len();
+        let grant = self.grant_write(buffer, bytes)?;
+        let (destination, inbox) = (grant.remote(), inbox.clone());
+        let waiter = Waiter::FetchMany { grant, inbox, tag };
+        self.send_request(RequestKind::Node, waiter, |request| ToNode::FetchMany {
+            request,
+            ranges,
+            destination,
+        })
+    }
+
+    /// The node's write access has no deadline: a disk may hang for any length of time, and the node
+    /// writes the data once the disk recovers.
+    fn grant_write(&self, buffer: Buffer, bytes: usize) -> Result<Grant, NodeError> {
+        let grant = self
+            .connection
+            .grant_write(buffer, 0..bytes, WHILE_CONNECTED);
+        grant.map_err(|error| {
+            if error.is_retryable() {
+                NodeError::Busy
+            } else {
+                NodeError::Disconnected
             }
         })
     }
@@ -429,6 +468,15 @@ impl Link {
                     true,
                 );
             }
+            (Waiter::FetchMany { grant, inbox, tag }, message) => {
+                let result = match message {
+                    FromNode::FetchedMany { results, .. } => Some((grant, results)),
+                    _ => None,
+                };
+                inbox.deliver(FetchManyResponse { tag, result }, false);
+                // Batches share the disks' queues with single fetches, and thus their hedge delay.
+                return ResponseLatency::Fetch(sent_at.elapsed());
+            }
             // The caller may have stopped waiting.
             (Waiter::Call(sender), message) => drop(sender.send(message)),
             (Waiter::Probe, _) => {}
@@ -479,14 +527,15 @@ impl Link {
             );
         }
         for pending_request in requests.into_values() {
-            if let Waiter::Fetch { inbox, tag, .. } = pending_request.waiter {
-                inbox.deliver(
-                    FetchResponse {
-                        tag,
-                        result: Err(NodeError::Disconnected),
-                    },
-                    true,
-                );
+            match pending_request.waiter {
+                Waiter::Fetch { inbox, tag, .. } => {
+                    let result = Err(NodeError::Disconnected);
+                    inbox.deliver(FetchResponse { tag, result }, true);
+                }
+                Waiter::FetchMany { inbox, tag, .. } => {
+                    inbox.deliver(FetchManyResponse { tag, result: None }, false);
+                }
+                Waiter::Call(_) | Waiter::Probe => {}
             }
         }
     }

@@ -20,7 +20,7 @@ mod wait_queue;
 pub(crate) use credits::Credit;
 pub(crate) use fill::DiskFill;
 pub(crate) use inbox::Inbox;
-pub(crate) use link::{FetchResponse, Link, NodeError, StoreAck, StoreResponse};
+pub(crate) use link::{FetchManyResponse, FetchResponse, Link, NodeError, StoreAck, StoreResponse};
 pub(crate) use rejections::RejectReason;
 
 use crate::latency::LatencyTracker;

@@ -417,6 +417,7 @@ async fn receive_messages(
             }
             Ok(
                 message @ (FromNode::Fetched { request, .. }
+                | FromNode::FetchedMany { request, .. }
                 | FromNode::Verified { request, .. }
                 | FromNode::Status { request, .. }
                 | FromNode::Copies { request, .. }

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod batches;
 mod encrypt_in_place;
 mod event_brokers;
 mod http_access;

@@ -26,7 +26,7 @@ use epoch_check::EpochCheck;
 use parking_lot::RwLock;
 use std::sync::{Arc, Weak};
 use tenfour_rdma::Buffer;
-use tenfour_types::shard_service::{DiskStatus, ShardError, Topology};
+use tenfour_types::shard_service::{DiskStatus, ShardError, ShardRef, Topology};
 use tenfour_types::{ClusterId, DiskId, NodeId};
 use tokio::sync::watch;
 
@@ -120,6 +120,19 @@ impl NodeState {
 
     pub(crate) fn disk(&self, disk_id: DiskId) -> Option<Arc<DiskStore<Buffer>>> {
         self.open_disks.borrow().get(&disk_id).cloned()
+    }
+
+    /// Returns the disk of a shard, if peers may read the shard from it.
+    fn disk_for_reading(&self, shard: &ShardRef) -> Result<Arc<DiskStore<Buffer>>, ShardError> {
+        let store = self
+            .disk(shard.disk)
+            .ok_or_else(|| self.unavailable_error(shard.disk))?;
+        if !self.epoch_check.can_serve_reads(shard.disk)
+            || self.backups_only && !shard.stripe.is_backup()
+        {
+            return Err(ShardError::DiskOut);
+        }
+        Ok(store)
     }
 
     /// Enables reconstruction for other nodes, for as long as `reconstructor` lives.

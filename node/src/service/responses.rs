@@ -3,7 +3,7 @@
 use crate::store::{FetchedBlocks, StoreOutcome};
 use bytes::Bytes;
 use tenfour_rdma::{Buffer, Completion, Connection, Frozen, OperationError, Remote};
-use tenfour_types::shard_service::{Copies, FromNode, ShardError, ShardRef};
+use tenfour_types::shard_service::{Copies, FromNode, ShardError, ShardRef, ShardTable};
 use tenfour_types::{Epoch, Wire};
 use tokio::sync::mpsc;
 
@@ -15,6 +15,13 @@ pub(super) enum StorageResponse {
     Fetched {
         fetch: FetchRequest,
         result: Result<ShardWrite, ShardError>,
+    },
+    /// All reads of a `FetchMany` have finished.
+    FetchedMany {
+        request_id: u32,
+        destination: Remote,
+        memory: Buffer,
+        results: Vec<Result<ShardTable, ShardError>>,
     },
     Reconstructed {
         request_id: u32,

@@ -8,6 +8,7 @@
 //! Invariant: a successful `Stored` is sent only with the [`Durable`] from the disk's group commit.
 
 mod compute;
+mod fetch_many;
 
 use super::NodeState;
 use super::copies::{PENDING_PAGES_MAX, list_page};
@@ -260,6 +261,15 @@ impl Session {
                 outcome: StoreOutcome { memory, result },
             } => self.on_stored(slot, memory, result).await,
             StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
+            StorageResponse::FetchedMany {
+                request_id,
+                destination,
+                memory,
+                results,
+            } => {
+                self.on_fetched_many(request_id, destination, memory, results)
+                    .await
+            }
             StorageResponse::Reconstructed {
                 request_id,
                 destination,
@@ -378,6 +388,11 @@ impl Session {
                 self.reconstruct_for_peer(request, *row, index, destination)
                     .await
             }
+            ToNode::FetchMany {
+                request,
+                ranges,
+                destination,
+            } => self.fetch_many(request, &ranges, destination).await,
             ToNode::Verify { request, shards } => self.verify(request, &shards).await,
             ToNode::Status { request } => {
                 let statuses = self.node_state.statuses();
@@ -428,15 +443,8 @@ impl Session {
         let rejection =
             if fetch.destination.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
                 Some(ShardError::Malformed)
-            } else if self.node_state.disk(fetch.shard.disk).is_none() {
-                Some(self.node_state.unavailable_error(fetch.shard.disk))
-            } else if !self
-                .node_state
-                .epoch_check
-                .can_serve_reads(fetch.shard.disk)
-                || self.node_state.backups_only && !fetch.shard.stripe.is_backup()
-            {
-                Some(ShardError::DiskOut)
+            } else if let Err(error) = self.node_state.disk_for_reading(&fetch.shard) {
+                Some(error)
             } else if self.fetches_in_flight.load(Ordering::Relaxed) + self.waiting_fetches.len()
                 >= FETCHES_MAX
             {

@@ -374,18 +374,39 @@ impl<M: RecordMemory> DiskStore<M> {
         );
     }
 
+    /// Starts foreground fetches together. The caller verifies their blocks.
+    pub fn fetch_many(&self, fetches: Vec<(FetchRange, M, FetchCallback<M>)>) {
+        let request_count = &self.view.health().request_count;
+        request_count.fetch_add(fetches.len() as u64, Ordering::Relaxed);
+        let to_job = |(request, memory, callback)| ReadJob::Fetch {
+            request,
+            skip_verification: true,
+            memory,
+            callback,
+        };
+        let jobs = fetches.into_iter().map(to_job).collect();
+        self.read_queues
+            .push_all(jobs)
+            .into_iter()
+            .for_each(Self::reject_read);
+    }
+
     /// Reads and verifies a whole record, at background priority.
     pub fn verify(&self, key: ShardKey, callback: VerifyCallback) {
         self.submit_read(ReadJob::Verify(key, callback), true);
     }
 
     fn submit_read(&self, job: ReadJob<M>, is_background: bool) {
-        let (job, error) = match self.read_queues.push(job, is_background) {
-            Ok(()) => return,
-            Err(PushError::Full(job)) => (job, ShardError::Overloaded),
-            Err(PushError::Closed(job)) => (job, ShardError::DiskOut),
-        };
-        job.reject(error);
+        if let Err(error) = self.read_queues.push(job, is_background) {
+            Self::reject_read(error);
+        }
+    }
+
+    fn reject_read(error: PushError<ReadJob<M>>) {
+        match error {
+            PushError::Full(job) => job.reject(ShardError::Overloaded),
+            PushError::Closed(job) => job.reject(ShardError::DiskOut),
+        }
     }
 
     fn store_rejection(&self, requested_disk: DiskId) -> Option<ShardError> {

@@ -66,6 +66,23 @@ impl<T> Queue<T> {
         self.add(job, |state| &mut state.foreground_jobs)
     }
 
+    /// Like `push` for each job, but wakes the thread only once, so that it takes them as one batch.
+    /// Returns the jobs that were rejected.
+    pub(super) fn push_all(&self, jobs: Vec<T>) -> Vec<PushError<T>> {
+        if jobs.is_empty() {
+            return Vec::new();
+        }
+        let (mut state, mut jobs) = (self.state.lock(), jobs.into_iter());
+        if state.is_closed {
+            return jobs.map(PushError::Closed).collect();
+        }
+        let free_count = self.capacity.saturating_sub(state.foreground_jobs.len());
+        state.foreground_jobs.extend(jobs.by_ref().take(free_count));
+        drop(state);
+        self.job_available.notify_one();
+        jobs.map(PushError::Full).collect()
+    }
+
     /// Like `push`, for a background job.
     pub(super) fn push_background(&self, job: T) -> Result<(), PushError<T>> {
         self.add(job, |state| &mut state.background_jobs)

@@ -13,6 +13,7 @@
 //! `docs/PROTOCOL.md`, section "S3 over RDMA", describes the message flow. This module does no I/O,
 //! and every decoder is a pure function of its input.
 
+pub mod batch;
 pub mod block_table;
 pub mod buckets;
 pub mod frame;

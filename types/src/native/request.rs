@@ -1,6 +1,7 @@
 //! Messages from a client to a gateway.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
+use super::batch::{ReadItem, WriteItem};
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -47,6 +48,10 @@ pub enum ToGateway {
         request: Request,
         key: CustomerKey,
     },
+    /// The next items of an [`Operation::GetMany`].
+    ReadItems { id: u32, items: Vec<ReadItem> },
+    /// The next items of an [`Operation::PutMany`].
+    WriteItems { id: u32, items: Vec<WriteItem> },
 }
 
 /// A customer-provided AES-256 key (SSE-C), which the cluster never stores. Hidden from `Debug`,
@@ -94,6 +99,8 @@ impl Request {
             Operation::Head(_)
             | Operation::Get { .. }
             | Operation::GetCrc64 { .. }
+            | Operation::GetMany { .. }
+            | Operation::PutMany { .. }
             | Operation::Put { .. }
             | Operation::CreateUpload { .. }
             | Operation::UploadPart { .. } => {
@@ -181,6 +188,15 @@ pub enum Operation {
     },
     /// Only for a gateway that has opened a handle in this session.
     Handle(super::HandleOperation),
+    /// Reads a [batch](super::batch) of `count` objects into the client's memory, without padding.
+    /// Digests are CRCs if the gateway's greeting offers them.
+    GetMany {
+        count: u32,
+        destination: Option<Remote>,
+    },
+    /// Stores a [batch](super::batch) of `count` objects. Unless all are empty, the gateway grants
+    /// one chunk for their bodies.
+    PutMany { count: u32 },
 }
 
 /// The range and conditions of a GET or HEAD.

@@ -1,6 +1,7 @@
 //! Messages from a gateway to a client.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
+use super::batch::ItemResult;
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -51,6 +52,8 @@ pub enum ToClient {
     /// The client must stop one-sided reads through these handles, whose grants are about to be
     /// revoked. A request shows whether a handle itself has ended.
     Withdrawn { handles: Vec<u64> },
+    /// The results of the next items of a [batch](super::batch).
+    ItemResults { id: u32, results: Vec<ItemResult> },
 }
 
 impl Wire for ToClient {
@@ -161,6 +164,8 @@ pub enum Response {
     },
     /// A handle was closed, or had already ended.
     Closed,
+    /// Ends a [batch](super::batch), after its results. Also the response to the probe.
+    BatchDone,
 }
 
 /// An object's metadata.

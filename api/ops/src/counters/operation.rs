@@ -13,6 +13,8 @@ pub enum Operation {
     CopyObject,
     DeleteObject,
     DeleteObjects,
+    /// `POST ?bundle`. Each of its keys also counts as a `GetObject`, without bytes.
+    Bundle,
     CreateMultipartUpload,
     UploadPart,
     UploadPartCopy,
@@ -50,7 +52,7 @@ pub enum ResourceKind {
 
 impl Operation {
     /// All operations, in discriminant order.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::GetObject,
         Self::HeadObject,
         Self::PutObject,
@@ -58,6 +60,7 @@ impl Operation {
         Self::CopyObject,
         Self::DeleteObject,
         Self::DeleteObjects,
+        Self::Bundle,
         Self::CreateMultipartUpload,
         Self::UploadPart,
         Self::UploadPartCopy,
@@ -131,10 +134,12 @@ impl Operation {
             native::Operation::Put { .. } if is_bucket_request => Self::CreateBucket,
             native::Operation::Delete { .. } if is_bucket_request => Self::DeleteBucket,
             _ if is_bucket_request => Self::Other,
-            native::Operation::Get { .. } | native::Operation::GetCrc64 { .. } => Self::GetObject,
+            native::Operation::Get { .. }
+            | native::Operation::GetCrc64 { .. }
+            | native::Operation::GetMany { .. } => Self::GetObject,
             native::Operation::Head(_) => Self::HeadObject,
             native::Operation::Handle(_) => Self::Other,
-            native::Operation::Put { .. } => Self::PutObject,
+            native::Operation::Put { .. } | native::Operation::PutMany { .. } => Self::PutObject,
             native::Operation::Delete { .. } => Self::DeleteObject,
             native::Operation::List { .. } => Self::ListObjects,
             native::Operation::CreateUpload { .. } => Self::CreateMultipartUpload,
@@ -155,6 +160,7 @@ fn bucket_subresource_operation(method: &str, parameter_name: &str) -> Option<Op
         "uploads" => Operation::ListMultipartUploads,
         "versions" => Operation::ListObjectVersions,
         "delete" if method == "POST" => Operation::DeleteObjects,
+        "bundle" if method == "POST" => Operation::Bundle,
         "accelerate"
         | "acl"
         | "analytics"

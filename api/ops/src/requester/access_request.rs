@@ -584,6 +584,10 @@ impl LookupAuthorizer<'_> {
 }
 
 impl Authorize for LookupAuthorizer<'_> {
+    fn account(&self) -> &str {
+        self.0.account()
+    }
+
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         self.0.resolve(config).map(|(_, bucket)| bucket)
     }

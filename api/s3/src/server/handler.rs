@@ -25,6 +25,7 @@ use crate::response::headers::TRANSPORT_HEADER;
 use crate::response::{self, RequestSummary, early};
 use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 use crate::service::Operations;
+use crate::service::bundle::{self, BundleRoute};
 use crate::service::rdma_control::{AnyBucketName, ControlRoute};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
@@ -73,6 +74,8 @@ pub struct Handler {
     service: S3Service,
     /// Serves S3-over-RDMA control requests.
     control_service: S3Service,
+    /// Serves `POST ?bundle`.
+    bundle_service: S3Service,
     /// Verifies a request's signature without running the operation.
     verify_service: S3Service,
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
@@ -122,6 +125,13 @@ impl Handler {
         let mut control_builder = service_builder(&key_usage, &operations, &limits, None);
         control_builder.set_validation(AnyBucketName);
         control_builder.set_route(ControlRoute::new(backend.clone(), token_service.clone()));
+        let mut bundle_builder = service_builder(&key_usage, &operations, &limits, domain);
+        let request_counters = config.request_counters.clone();
+        bundle_builder.set_route(BundleRoute::new(
+            operations.clone(),
+            key_usage.clone(),
+            request_counters,
+        ));
         let mut verify_builder = service_builder(&key_usage, &operations, &limits, domain);
         verify_builder.set_route(VerifyOnlyRoute);
         let mut builder = service_builder(&key_usage, &operations, &limits, domain);
@@ -129,6 +139,7 @@ impl Handler {
         Ok(Self {
             service: builder.build(),
             control_service: control_builder.build(),
+            bundle_service: bundle_builder.build(),
             verify_service: verify_builder.build(),
             misaddressed_handler,
             secret_keys: SecretKeyProvider::new(backend.clone()),
@@ -382,6 +393,7 @@ impl Handler {
         let service = match admitted_request.signature {
             _ if misaddressed_rules.is_some() => &self.misaddressed_handler.service,
             _ if is_rdma_control => &self.control_service,
+            _ if bundle::is_bundle_request(parts, rules) => &self.bundle_service,
             _ => &self.service,
         };
         Ok((admitted_request, service))

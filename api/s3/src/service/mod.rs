@@ -4,6 +4,7 @@
 mod acls;
 mod attributes;
 mod buckets;
+pub mod bundle;
 mod cors;
 mod encryption;
 mod forms;

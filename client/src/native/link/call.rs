@@ -79,7 +79,7 @@ impl Call {
                 match self.events.recv().await {
                     Some(Event::Reply(reply)) => break reply.grants,
                     Some(Event::Broken(grants)) => break grants,
-                    Some(Event::ChunkDestination(..) | Event::Entries(_) | Event::Versions(_)) => {}
+                    Some(_) => {}
                     None => break RequestGrants::default(),
                 }
             },
@@ -139,7 +139,7 @@ impl Call {
                 Event::Reply(reply) => return Ok(*reply),
                 Event::Broken(grants) => return Err(grants),
                 // Unexpected for this request; keep waiting for the response.
-                Event::ChunkDestination(..) | Event::Entries(_) | Event::Versions(_) => {}
+                _ => {}
             }
         }
     }

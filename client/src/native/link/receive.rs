@@ -54,6 +54,9 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
                     state.loaded_copies.remove(&handle);
                 }
             }
+            ToClient::ItemResults { id, results } => {
+                dispatch(core, id, Event::ItemResults(results));
+            }
             ToClient::Reply {
                 id,
                 slot,

@@ -550,6 +550,12 @@ pub enum IndexQuery {
     },
     /// The number of stripes of each shape.
     Shapes,
+    /// Like `Version` for the current version of each key, with the segments of a half-open byte
+    /// range. The sender must check that the keys still belong to this group afterwards.
+    Objects {
+        bucket: BucketId,
+        reads: Vec<(ObjectKey, (u64, u64))>,
+    },
 }
 
 /// Selects stripe rows through the secondary index, without a full scan.

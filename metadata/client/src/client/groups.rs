@@ -46,6 +46,7 @@ fn query_key(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
 fn depends_on_key_ownership(query: &IndexQuery) -> bool {
     match query {
         IndexQuery::List(_)
+        | IndexQuery::Objects { .. }
         | IndexQuery::Versions(_)
         | IndexQuery::Uploads { .. }
         | IndexQuery::Usage { .. }

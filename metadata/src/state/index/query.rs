@@ -13,7 +13,8 @@ use tenfour_metadata_client::api::index::{
     IndexQuery, IndexResponse, ObjectView, Part, PartPage, SEGMENTS_MAX, Segment, UploadPartsPage,
     UploadView, VersionedIndexResponse,
 };
-use tenfour_types::limits::{LIST_KEYS_MAX, PARTS_MAX};
+use tenfour_types::limits::{LIST_KEYS_MAX, MESSAGE_BYTES_MAX, PARTS_MAX};
+use tenfour_types::native::batch::{BATCH_ITEMS_MAX, encoded_bytes};
 use tenfour_types::{
     Body, BucketId, CommandId, Extent, Manifest, ObjectKey, PartRef, StripeId, StripeRow, UploadId,
     VersionId, VersionRef,
@@ -54,6 +55,7 @@ pub fn query_index(
 fn bucket_of(query: &IndexQuery) -> Option<BucketId> {
     match query {
         IndexQuery::Object { bucket, .. }
+        | IndexQuery::Objects { bucket, .. }
         | IndexQuery::ObjectPart { bucket, .. }
         | IndexQuery::Segments { bucket, .. }
         | IndexQuery::Uploads { bucket, .. }
@@ -72,6 +74,9 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
     Ok(match query {
         IndexQuery::Object { bucket, key, range } => {
             IndexResponse::Object(query_object(table, (*bucket, key), *range)?)
+        }
+        IndexQuery::Objects { bucket, reads } => {
+            IndexResponse::Objects(query_objects(table, *bucket, reads)?)
         }
         IndexQuery::ObjectPart {
             bucket,
@@ -224,6 +229,24 @@ fn query_object(
 ) -> Result<Option<ObjectView>, TableError> {
     let row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
     row.map(|row| object_view(table, row, range)).transpose()
+}
+
+/// Looks up the current versions of the first keys, as many as fit in a response.
+fn query_objects(
+    table: &dyn Table,
+    bucket: BucketId,
+    reads: &[(ObjectKey, (u64, u64))],
+) -> Result<Vec<Option<ObjectView>>, TableError> {
+    let (mut views, mut response_bytes) = (Vec::new(), 0_usize);
+    for (key, range) in reads.iter().take(BATCH_ITEMS_MAX) {
+        let view = query_version(table, (bucket, key), None, Some(*range), None)?;
+        response_bytes = response_bytes.saturating_add(encoded_bytes(&view));
+        if response_bytes > MESSAGE_BYTES_MAX / 2 {
+            break;
+        }
+        views.push(view);
+    }
+    Ok(views)
 }
 
 /// Like `query_object`, for a single part.

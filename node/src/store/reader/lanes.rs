@@ -33,12 +33,19 @@ impl<M> ReadLanes<M> {
         job: ReadJob<M>,
         is_background: bool,
     ) -> Result<(), PushError<ReadJob<M>>> {
-        let is_short = matches!(&job, ReadJob::Fetch { request: range, .. } if range.bytes <= SHORT_READ_BYTES_MAX);
-        match (is_background, is_short) {
+        match (is_background, is_short(&job)) {
             (true, _) => self.long_lane.push_background(job),
             (false, true) => self.short_lane.push(job),
             (false, false) => self.long_lane.push(job),
         }
+    }
+
+    /// Adds foreground jobs, and returns those that were rejected.
+    pub(in crate::store) fn push_all(&self, jobs: Vec<ReadJob<M>>) -> Vec<PushError<ReadJob<M>>> {
+        let (short_jobs, long_jobs) = jobs.into_iter().partition(is_short);
+        let mut rejected_jobs = self.short_lane.push_all(short_jobs);
+        rejected_jobs.extend(self.long_lane.push_all(long_jobs));
+        rejected_jobs
     }
 
     pub(in crate::store) fn len(&self) -> usize {
@@ -58,6 +65,10 @@ impl<M> ReadLanes<M> {
             .into_iter()
             .chain(self.short_lane.drain())
     }
+}
+
+fn is_short<M>(job: &ReadJob<M>) -> bool {
+    matches!(job, ReadJob::Fetch { request, .. } if request.bytes <= SHORT_READ_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -64,6 +64,8 @@ pub enum IndexResponse {
     Repackable(RepackPage),
     /// `None` while many rows have not been counted.
     Shapes(Option<ShapeCounts>),
+    /// In request order. Covers only the first keys if the others do not fit in the message.
+    Objects(Vec<Option<ObjectView>>),
 }
 
 /// A page of results, in stripe order.

@@ -1,0 +1,180 @@
+//! `GetMany`. The objects are packed into the same chunks, so many small ones share one WRITE.
+
+use super::bounded_key;
+use crate::context::{RequestState, SessionContext};
+use crate::digest::Digester;
+use crate::encryption::with_customer_key_conditions;
+use crate::follow_up::FollowUp;
+use crate::objects::{
+    ClientMemoryWriter, access_request_for_operation, build_read_request, object_info, object_key,
+    reported_part_count,
+};
+use tenfour_ops::batch::{self, BatchRead, OpenResult};
+use tenfour_ops::reading::ObjectMetadata;
+use tenfour_ops::rejection::Rejection;
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::{OpenObject, ReadError};
+use tenfour_rdma::Remote;
+use tenfour_types::Headers;
+use tenfour_types::native::batch::{
+    BUFFER_TOO_SMALL, ItemResult, ReadItem, buffer_too_small_message,
+};
+use tenfour_types::native::{Operation, Read, Refusal, Request, Response, VersionSelector};
+
+/// Fills the rest of an object that failed midway.
+static ZEROS: [u8; 64 << 10] = [0; _];
+
+impl SessionContext {
+    pub(crate) async fn get_many(
+        &self,
+        access: &AccessRequest,
+        version_selector: VersionSelector<'_>,
+        count: u32,
+        destination: Option<Remote>,
+        state: &mut RequestState,
+    ) -> Result<Response, Rejection> {
+        let _permit = self.admit_batch(version_selector, count)?;
+        let to_items = |follow_up| match follow_up {
+            FollowUp::ReadItems(items) => Some(items),
+            _ => None,
+        };
+        let items = self.receive_items(state, count, to_items).await?;
+        let (mut item_states, mut reads) = (Vec::new(), Vec::new());
+        for (position, item) in items.into_iter().enumerate() {
+            let (item_state, read) = self.start_read((access, state), position, item);
+            item_states.push(item_state);
+            reads.push(read);
+        }
+        let backend = &*self.shared.backend;
+        let mut objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
+        let capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
+        let missing_bytes = reject_overflow(&mut objects, capacity);
+
+        let (mut objects, mut position, mut offset) = (objects.into_iter(), 0, 0);
+        while position < reads.len() {
+            let window = batch::next_window(backend, &mut objects).await;
+            let window_bytes: u64 = window.iter().flatten().map(range_bytes).sum();
+            // The objects fit in the destination, whose length is a `u32`.
+            let window_destination =
+                destination.and_then(|remote| remote.subrange(offset as u32, window_bytes as u32));
+            let mut writer =
+                ClientMemoryWriter::new(self, window_destination, window_bytes, Digester::Crc64(0));
+            let mut results = Vec::with_capacity(window.len());
+            for object in window {
+                let (offset_or_size, result) = match (object, &reads[position]) {
+                    (Ok(object), Ok(read)) => {
+                        let object_offset = offset;
+                        offset += range_bytes(&object);
+                        state.transports = object.transports;
+                        let result = self.write_object(&mut writer, read, object).await?;
+                        (object_offset, result)
+                    }
+                    (Err(error), _) => (missing_bytes[position], Err(error)),
+                    (_, Err(error)) => (0, Err(error.clone())),
+                };
+                self.finish_item(&item_states[position], &result);
+                results.push(ItemResult {
+                    offset_or_size,
+                    result: result.map_err(Refusal::from),
+                });
+                position += 1;
+            }
+            writer.flush().await?;
+            self.send_results(state.id, results).await?;
+        }
+        Ok(Response::BatchDone)
+    }
+
+    fn start_read(
+        &self,
+        (batch_access, batch_state): (&AccessRequest, &RequestState),
+        position: usize,
+        ReadItem { key, range }: ReadItem,
+    ) -> (RequestState, Result<BatchRead, Rejection>) {
+        let read = || Read {
+            range,
+            ..Read::default()
+        };
+        let request = Request {
+            bucket: batch_access.bucket().to_string(),
+            key: bounded_key(key),
+            expected_owner: None,
+            operation: Operation::Get {
+                read: read(),
+                destination: None,
+            },
+        };
+        let (state, access) = self.start_item((batch_access, batch_state), position, &request);
+        let read = access.and_then(|access| {
+            let (key, version, headers) = (&request.key, VersionSelector::None, Headers::default());
+            let access =
+                access_request_for_operation(&access, "GetObject", Some(key), version, &headers);
+            Ok(BatchRead {
+                access: with_customer_key_conditions(access, batch_state.customer_key.as_ref()),
+                key: object_key(key)?,
+                range: build_read_request(read(), version, None)?.range,
+            })
+        });
+        (state, read)
+    }
+
+    /// Appends an object's data. The inner error fails only this object; the outer one means that
+    /// nothing more can be written to the client.
+    async fn write_object(
+        &self,
+        writer: &mut ClientMemoryWriter<'_>,
+        read: &BatchRead,
+        mut object: OpenObject,
+    ) -> Result<Result<Response, Rejection>, Rejection> {
+        writer.digester = Digester::for_read(&object, self.accepts_crc64);
+        let mut remaining_bytes = range_bytes(&object);
+        while remaining_bytes > 0 {
+            let error = match object.body.next().await {
+                Some(Ok(data)) if data.len() as u64 <= remaining_bytes => {
+                    writer.push(&data).await?;
+                    remaining_bytes -= data.len() as u64;
+                    continue;
+                }
+                Some(Err(error)) => error,
+                _ => ReadError::Unavailable("the object's data has the wrong length".to_owned()),
+            };
+            // The objects that follow keep their offsets.
+            while remaining_bytes > 0 {
+                let zeros = &ZEROS[..remaining_bytes.min(ZEROS.len() as u64) as usize];
+                writer.push(zeros).await?;
+                remaining_bytes -= zeros.len() as u64;
+            }
+            return Ok(Err(error.into()));
+        }
+        let (range, part_count) = (object.range, object.part_count);
+        let metadata = ObjectMetadata::from_open_object(object)
+            .filter_for_requester(&read.access, &self.shared.backend.config());
+        Ok(Ok(Response::Read {
+            object: object_info(&metadata, reported_part_count(read.range, part_count)),
+            range,
+            digest: writer.digester.finish(),
+        }))
+    }
+}
+
+fn range_bytes(object: &OpenObject) -> u64 {
+    object.range.1 - object.range.0
+}
+
+/// Fails each object that does not fit after the preceding ones. Returns the size of each such
+/// object, and 0 for the others.
+fn reject_overflow(objects: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
+    let reject_if_too_large = |result: &mut OpenResult| {
+        let bytes = result.as_ref().map_or(0, range_bytes);
+        if bytes <= free_bytes {
+            free_bytes -= bytes;
+            return 0;
+        }
+        *result = Err(Rejection::new(
+            BUFFER_TOO_SMALL,
+            buffer_too_small_message(bytes),
+        ));
+        bytes
+    };
+    objects.iter_mut().map(reject_if_too_large).collect()
+}

@@ -1,0 +1,111 @@
+//! `GetMany` and `PutMany`: receiving their items, and sending their results.
+//!
+//! Each item has a `RequestState` of its own, so it is authorized, audited and counted like a single
+//! request. An error of the batch as a whole is recorded as one request.
+
+mod get;
+mod put;
+
+use crate::context::{RequestState, SessionContext};
+use crate::follow_up::FollowUp;
+use crate::objects::connection_lost_error;
+use tenfour_ops::rejection::{Rejection, slow_down};
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::SourceError;
+use tenfour_types::Scaled as _;
+use tenfour_types::limits::KEY_BYTES_MAX;
+use tenfour_types::native::batch::{BATCH_ITEMS_MAX, ItemResult, split_into_messages};
+use tenfour_types::native::{Request, ToClient, VersionSelector};
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+
+/// Against the limit on a user's requests in flight, this many items count as one more request.
+const ITEMS_PER_PERMIT: u32 = 32;
+
+impl SessionContext {
+    /// Checks a batch against the limits, and charges it to the user.
+    fn admit_batch(
+        &self,
+        version_selector: VersionSelector<'_>,
+        count: u32,
+    ) -> Result<SemaphorePermit<'_>, Rejection> {
+        if count as usize > BATCH_ITEMS_MAX {
+            let message = format!("A batch is limited to {BATCH_ITEMS_MAX} items, not {count}.");
+            return Err(Rejection::new("InvalidArgument", message));
+        }
+        if version_selector != VersionSelector::None {
+            let message = "A batch applies to current versions, and takes no version selector.";
+            return Err(Rejection::new("InvalidArgument", message));
+        }
+        let permits = &self.user_connection.request_permits;
+        permits
+            .try_acquire_many(count / ITEMS_PER_PERMIT)
+            .map_err(|_| slow_down())
+    }
+
+    async fn receive_items<T>(
+        &self,
+        state: &mut RequestState,
+        count: u32,
+        to_items: fn(FollowUp) -> Option<Vec<T>>,
+    ) -> Result<Vec<T>, Rejection> {
+        // All messages share one deadline, so that a client cannot prolong a batch item by item.
+        let (mut items, deadline) = (Vec::new(), self.client_deadline());
+        while items.len() < count as usize {
+            let follow_up = next_follow_up(state, deadline).await?;
+            items.extend(to_items(follow_up).ok_or(SourceError::Truncated)?);
+        }
+        if items.len() > count as usize {
+            let message = "The batch has more items than its request states.";
+            return Err(Rejection::new("InvalidArgument", message));
+        }
+        Ok(items)
+    }
+
+    fn client_deadline(&self) -> Instant {
+        Instant::now() + self.shared.idle_timeout.scaled()
+    }
+
+    /// Starts the audit record and metrics of the item at `position`, which is equivalent to
+    /// `request`. Returns the item's state, and its access request unless it is rejected.
+    fn start_item(
+        &self,
+        (batch_access, batch_state): (&AccessRequest, &RequestState),
+        position: usize,
+        request: &Request,
+    ) -> (RequestState, Result<AccessRequest, Rejection>) {
+        let mut state = RequestState::new(batch_state.id, None);
+        state.started_at = batch_state.started_at;
+        let result = self.start_request(&mut state, request);
+        state.audit.entry_index = position;
+        let request_context = state.audit.request_context.as_ref();
+        let access = result.map(|()| batch_access.clone().with_request_context(request_context));
+        (state, access)
+    }
+
+    async fn send_results(&self, id: u32, results: Vec<ItemResult>) -> Result<(), Rejection> {
+        for results in split_into_messages(results) {
+            let message = ToClient::ItemResults { id, results };
+            let send_result = self.sender.send(&message).await;
+            send_result.map_err(connection_lost_error)?;
+        }
+        Ok(())
+    }
+}
+
+/// Shortens a key that is too long, so that it stays invalid without bloating logs.
+fn bounded_key(mut key: String) -> String {
+    key.truncate(key.ceil_char_boundary(KEY_BYTES_MAX + 1));
+    key
+}
+
+async fn next_follow_up(
+    state: &mut RequestState,
+    deadline: Instant,
+) -> Result<FollowUp, SourceError> {
+    let follow_ups = state.follow_ups.as_mut().ok_or(SourceError::Truncated)?;
+    let follow_up = timeout_at(deadline, follow_ups.recv()).await;
+    follow_up
+        .map_err(|_| SourceError::TimedOut)?
+        .ok_or(SourceError::Truncated)
+}

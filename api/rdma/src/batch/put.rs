@@ -1,0 +1,137 @@
+//! `PutMany`. The bodies arrive with one WRITE, and the items then run as concurrent PUTs. They thus
+//! reach the data path at the same moment, which packs them into shared stripes.
+
+use super::{bounded_key, next_follow_up};
+use crate::body::GRANT_TTL;
+use crate::context::{RequestState, SessionContext};
+use crate::follow_up::FollowUp;
+use crate::memory::MemoryPermit;
+use crate::objects::connection_lost_error;
+use futures::future::join_all;
+use tenfour_ops::rejection::{Rejection, Retry, slow_down};
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::SourceError;
+use tenfour_rdma::Frozen;
+use tenfour_types::Scaled as _;
+use tenfour_types::native::batch::{ItemResult, PUT_MANY_BYTES_MAX, WriteItem};
+use tenfour_types::native::{
+    Operation, Refusal, Request, Response, ToClient, TransferMode, VersionSelector,
+};
+
+impl SessionContext {
+    pub(crate) async fn put_many(
+        &self,
+        access: &AccessRequest,
+        version_selector: VersionSelector<'_>,
+        count: u32,
+        state: &mut RequestState,
+    ) -> Result<Response, Rejection> {
+        let _permit = self.admit_batch(version_selector, count)?;
+        let to_items = |follow_up| match follow_up {
+            FollowUp::WriteItems(items) => Some(items),
+            _ => None,
+        };
+        let items = self.receive_items(state, count, to_items).await?;
+        let sizes = items.iter().map(|item| item.content.size);
+        let total_bytes = sizes.fold(0, u64::saturating_add);
+        if total_bytes > PUT_MANY_BYTES_MAX as u64
+            || items
+                .iter()
+                .any(|item| item.content.mode != TransferMode::Inline)
+        {
+            let message = format!(
+                "The objects of one batch request must be inline, and are limited to \
+                 {PUT_MANY_BYTES_MAX} bytes in total."
+            );
+            return Err(Rejection::new("InvalidArgument", message));
+        }
+        let (bodies, _memory_permit) = self.receive_bodies(total_bytes as usize, state).await?;
+
+        let (mut puts, mut offset) = (Vec::new(), 0);
+        for (position, item) in items.into_iter().enumerate() {
+            let end = offset + item.content.size as usize;
+            let body = bodies.slice(offset..end);
+            puts.push(Box::pin(self.put_item(
+                (access, state),
+                position,
+                item,
+                body,
+            )));
+            offset = end;
+        }
+        let mut results = Vec::with_capacity(puts.len());
+        for (item_state, result) in join_all(puts).await {
+            if result.is_ok() {
+                state.transports = item_state.transports;
+            }
+            results.push(ItemResult {
+                offset_or_size: 0,
+                result: result.map_err(Refusal::from),
+            });
+        }
+        let send_result = self.send_results(state.id, results).await;
+        send_result.map_err(|error| error.with_retry(Retry::OutcomeUnknown))?;
+        Ok(Response::BatchDone)
+    }
+
+    /// Grants the client memory for all bodies, and returns it once the client cannot change it.
+    async fn receive_bodies(
+        &self,
+        bytes: usize,
+        state: &mut RequestState,
+    ) -> Result<(Frozen, MemoryPermit), Rejection> {
+        let lease = self.allocator.lease(bytes.max(1)).await;
+        let (mut buffer, permit) = lease.map_err(|_| slow_down())?;
+        // Otherwise a client could skip the write, and guess the previous contents by their digest.
+        buffer.fill(0);
+        if bytes == 0 {
+            return Ok((buffer.freeze(), permit));
+        }
+        let connection = &self.sender.connection;
+        let grant = connection.grant_write(buffer, 0..bytes, GRANT_TTL.scaled());
+        let grant = grant.map_err(|_| slow_down())?;
+        let message = ToClient::WriteHere {
+            id: state.id,
+            chunk: 0,
+            remote: grant.remote(),
+        };
+        let send_result = self.sender.send(&message).await;
+        send_result.map_err(connection_lost_error)?;
+        match next_follow_up(state, self.client_deadline()).await? {
+            FollowUp::ChunkWritten(0) => Ok((grant.seal().await.into_buffer().freeze(), permit)),
+            _ => Err(SourceError::Truncated.into()),
+        }
+    }
+
+    async fn put_item(
+        &self,
+        (batch_access, batch_state): (&AccessRequest, &RequestState),
+        position: usize,
+        item: WriteItem,
+        body: Option<Frozen>,
+    ) -> (RequestState, Result<Response, Rejection>) {
+        let request = Request {
+            bucket: batch_access.bucket().to_string(),
+            key: bounded_key(item.key),
+            expected_owner: None,
+            operation: Operation::Put {
+                headers: item.headers.clone(),
+                precondition: item.precondition.clone(),
+                content: item.content.clone(),
+            },
+        };
+        let (mut state, access) = self.start_item((batch_access, batch_state), position, &request);
+        (state.item_body, state.customer_key) = (body, batch_state.customer_key.clone());
+        let result = match access {
+            Ok(access) => {
+                let key = (request.key.as_str(), VersionSelector::None);
+                let options = (item.headers, item.precondition);
+                self.put(&access, key, options, item.content, &mut state)
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+        self.finish_item(&state, &result);
+        (state, result)
+    }
+}

@@ -1,0 +1,339 @@
+//! `POST /BUCKET?bundle`: many objects as one tar stream, in the form that Tigris defined.
+//!
+//! The keys are looked up a few hundred at a time, and each is authorized and audited as a GET. A task
+//! produces the archive only as fast as the client reads it. An error after the status line closes
+//! the connection, so that no client mistakes a part for the whole archive.
+
+mod output;
+mod request;
+mod tar;
+
+use super::Operations;
+use crate::body::memory::MemoryBudget;
+use crate::errors::{self, Rejection, to_s3_error};
+use crate::query::Query;
+use crate::request::headers::joined_values;
+use crate::request::host;
+use crate::request::normalize::document::XML_BYTES_MAX;
+use crate::request::signature::RequestRules;
+use crate::response::xml::if_valid_in_xml;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::Extensions;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, StatusCode, Uri};
+use output::{Output, Totals};
+use quick_xml::escape::minimal_escape;
+use request::{OnError, Options};
+use s3s::route::S3Route;
+use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
+use serde_json::json;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_kms::CustomerKey;
+use tenfour_ops::batch::{self, BatchRead, OpenResult};
+use tenfour_ops::counters::{
+    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, SlowRequest,
+};
+use tenfour_ops::key_usage::KeyUsageRecorder;
+use tenfour_ops::rejection::slow_down;
+use tenfour_ops::requester::{LookupAuthorizer, Requester};
+use tenfour_ops::transfer::{OpenObject, ReadRange, SourceError};
+use tenfour_ops::{Backend, actions, now_ms};
+use tenfour_outbound::percent::percent_encode;
+use tenfour_types::{BucketName, ObjectKey, Scaled as _};
+use tokio::time::timeout;
+
+/// Number of keys that are looked up together.
+const KEYS_PER_LOOKUP: usize = 256;
+/// Time limit of a response, as at Tigris. It also limits how long a slow client keeps replaced
+/// objects from being collected.
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
+/// Memory for all bundles in progress, apart from object data in the gateway's pool.
+const MEMORY_BUDGET_BYTES: u64 = 512 << 20;
+/// A bundle is charged this much for its output and its open objects, and more for each key.
+const BUNDLE_OVERHEAD_BYTES: usize = 2 << 20;
+const KEY_OVERHEAD_BYTES: usize = 1 << 10;
+/// Number of copies of each key in a bundle's requests and audit entries.
+const KEY_COPIES: usize = 5;
+
+pub fn is_bundle_request(parts: &Parts, rules: &RequestRules) -> bool {
+    parts.method == Method::POST
+        && Query::parse(parts.uri.query()).is_some_and(|query| query.has("bundle"))
+        && !host::addresses_object(parts, rules)
+}
+
+/// The s3s route that handles bundle requests, after their signature has been verified.
+pub struct BundleRoute {
+    operations: Operations,
+    key_usage: KeyUsageRecorder,
+    request_counters: Arc<RequestCounters>,
+    memory_budget: MemoryBudget,
+}
+
+#[async_trait::async_trait]
+impl S3Route for BundleRoute {
+    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        true
+    }
+
+    async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
+        let customer_key = self.operations.customer_key_for_read(&request)?;
+        self.respond(request, customer_key)
+            .await
+            .map_err(to_s3_error)
+    }
+}
+
+impl BundleRoute {
+    pub fn new(
+        operations: Operations,
+        key_usage: KeyUsageRecorder,
+        request_counters: Arc<RequestCounters>,
+    ) -> Self {
+        Self {
+            operations,
+            key_usage,
+            request_counters,
+            memory_budget: MemoryBudget::new(MEMORY_BUDGET_BYTES),
+        }
+    }
+
+    async fn respond(
+        &self,
+        mut request: S3Request<Body>,
+        customer_key: Option<CustomerKey>,
+    ) -> Result<S3Response<Body>, Rejection> {
+        let backend = self.operations.backend.clone();
+        let denial = || errors::rejection(S3ErrorCode::AccessDenied, "Access Denied");
+        let credentials = request.credentials.as_ref().ok_or_else(denial)?;
+        let requester = Requester::new(&credentials.access_key, credentials.secret_key.expose())
+            .with_request_context(request.extensions.get())
+            .with_session(request.extensions.get());
+        self.key_usage.record(&requester, "s3");
+        let options = Options::from_headers(&request.headers)?;
+        let domain = self.operations.domain.as_deref();
+        let (bucket, _) = host::bucket_and_path(&request.headers, &request.uri, domain)
+            .ok_or_else(|| {
+                errors::rejection(S3ErrorCode::InvalidBucketName, "A bundle needs a bucket.")
+            })?;
+        let expected_owner = joined_values(&request.headers, "x-amz-expected-bucket-owner");
+        let access = requester.access_request(bucket.clone(), expected_owner.as_deref());
+        LookupAuthorizer(&access).resolve_bucket(&*backend).await?;
+
+        // s3s hides why a body failed. Any reason other than its signature replaces this error.
+        let body = request
+            .input
+            .store_all_limited(XML_BYTES_MAX as usize)
+            .await;
+        let keys = request::parse_keys(&body.map_err(|_| SourceError::SignatureMismatch)?)?;
+        let key_bytes = keys
+            .iter()
+            .map(|key| KEY_OVERHEAD_BYTES + KEY_COPIES * key.len());
+        let memory_bytes = BUNDLE_OVERHEAD_BYTES + key_bytes.sum::<usize>();
+        let memory_permit = self.memory_budget.acquire(memory_bytes as u64).await;
+        let memory_permit = memory_permit.ok_or_else(slow_down)?;
+        let to_read = |key: &String| {
+            Ok(BatchRead {
+                key: ObjectKey::new(key)
+                    .map_err(|error| Rejection::new("InvalidArgument", error.to_string()))?,
+                access: access
+                    .with_separate_audit_entry(None)
+                    .for_actions(&[actions::GET_OBJECT], Some(key)),
+                range: ReadRange::All,
+            })
+        };
+        let bucket_exists = |name: &str| {
+            BucketName::new(name).is_ok_and(|name| backend.config().buckets.contains_key(&name))
+        };
+        let bundle = Bundle {
+            reads: keys.iter().map(to_read).collect(),
+            keys,
+            bucket_counters: self
+                .request_counters
+                .bucket_counters(bucket.as_str(), bucket_exists),
+            request_counters: self.request_counters.clone(),
+            backend,
+            customer_key,
+            on_error: options.on_error,
+        };
+        let first_objects = bundle.open(0).await;
+        if options.on_error == OnError::Fail {
+            let first_errors: Vec<_> = first_objects
+                .iter()
+                .map(|object| object.as_ref().err().cloned())
+                .collect();
+            if let Some(response) = bundle.check_all_keys(first_errors).await? {
+                return Ok(response);
+            }
+        }
+        let (output, response) = Output::new(options.compression);
+        tokio::spawn(async move {
+            let _memory_permit = memory_permit;
+            match timeout(
+                RESPONSE_TIMEOUT.scaled(),
+                bundle.write(first_objects, output),
+            )
+            .await
+            {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::debug!(%bucket, %error, "a bundle ended early"),
+                Err(_) => tracing::info!(%bucket, "a bundle exceeded its time limit"),
+            }
+        });
+        Ok(response)
+    }
+}
+
+struct Bundle {
+    backend: Arc<dyn Backend>,
+    keys: Vec<String>,
+    /// One for each key.
+    reads: Vec<Result<BatchRead, Rejection>>,
+    customer_key: Option<CustomerKey>,
+    on_error: OnError,
+    request_counters: Arc<RequestCounters>,
+    bucket_counters: Option<Arc<BucketCounters>>,
+}
+
+impl Bundle {
+    /// Opens the next objects, from the key at `position` on.
+    async fn open(&self, position: usize) -> Vec<OpenResult> {
+        let reads = &self.reads[position..self.reads.len().min(position + KEYS_PER_LOOKUP)];
+        batch::open_many(&*self.backend, reads, self.customer_key.as_ref()).await
+    }
+
+    /// Continues `errors`, those of the first keys, by opening and closing the other objects. Returns
+    /// the response that lists the missing keys, if there are any.
+    async fn check_all_keys(
+        &self,
+        mut errors: Vec<Option<Rejection>>,
+    ) -> Result<Option<S3Response<Body>>, Rejection> {
+        let started_at = Instant::now();
+        while errors.len() < self.keys.len() {
+            let objects = self.open(errors.len()).await;
+            errors.extend(objects.into_iter().map(Result::err));
+        }
+        let (mut missing_keys, mut other_error) = (Vec::new(), None);
+        for (position, error) in errors.into_iter().enumerate() {
+            let Some(error) = error else { continue };
+            self.record(position, Some(&error), started_at.elapsed());
+            if error.code() == "NoSuchKey" {
+                missing_keys.push(self.keys[position].as_str());
+            } else {
+                other_error.get_or_insert(error);
+            }
+        }
+        match other_error {
+            Some(error) => Err(error),
+            None => Ok((!missing_keys.is_empty()).then(|| missing_keys_response(&missing_keys))),
+        }
+    }
+
+    async fn write(&self, first_objects: Vec<OpenResult>, mut output: Output) -> io::Result<()> {
+        let (mut objects, mut position) = (first_objects.into_iter(), 0);
+        let (mut totals, mut skipped_keys) = (Totals::default(), Vec::new());
+        while position < self.keys.len() {
+            let started_at = Instant::now();
+            if objects.len() == 0 {
+                objects = self.open(position).await.into_iter();
+            }
+            let window = batch::next_window(&*self.backend, &mut objects).await;
+            let duration = started_at.elapsed();
+            for object in window {
+                let key = &self.keys[position];
+                self.record(position, object.as_ref().err(), duration);
+                match object {
+                    Ok(object) => {
+                        totals.object_count += 1;
+                        totals.object_bytes += object.manifest.size;
+                        write_object(&mut output, key, object).await?;
+                    }
+                    Err(error) if self.on_error == OnError::Skip => {
+                        skipped_keys.push(json!({ "key": key, "reason": error.code() }));
+                    }
+                    Err(error) => return Err(io::Error::other(error.message().to_owned())),
+                }
+                position += 1;
+            }
+        }
+        totals.skipped_count = skipped_keys.len();
+        if !skipped_keys.is_empty() {
+            let document = json!({ "skipped": skipped_keys }).to_string();
+            let size = document.len() as u64;
+            output
+                .write(&tar::header(tar::ERRORS_MEMBER, size, now_ms()))
+                .await?;
+            output.write(document.as_bytes()).await?;
+            output.write(tar::padding(size)).await?;
+        }
+        output.write(&tar::END_OF_ARCHIVE).await?;
+        output.finish(&totals).await
+    }
+
+    /// Counts a key as a GET, and adds its error to its audit entry. Its bytes count for the bundle.
+    fn record(&self, position: usize, error: Option<&Rejection>, duration: Duration) {
+        let read = self.reads[position].as_ref().ok();
+        let context = read.and_then(|read| read.access.requester().request_context());
+        if let Some((context, error)) = context.zip(error) {
+            context.trail().record_error(error.code());
+        }
+        let status = error.map_or(StatusCode::OK, |error| {
+            let status = to_s3_error(error.clone()).status_code();
+            status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+        });
+        let request = CompletedRequest {
+            operation: Operation::GetObject,
+            transport: RequestTransport::Http,
+            status: Some(status.as_u16()),
+            error: error.map(Rejection::code),
+            time_to_first_byte: Some(duration),
+            duration,
+            bytes_received: 0,
+            bytes_sent: 0,
+            bucket: self.bucket_counters.as_deref(),
+        };
+        self.request_counters.record(&request, || SlowRequest {
+            time_ms: now_ms(),
+            id: context.map_or_else(String::new, |context| context.id.to_string()),
+            path: read.map_or_else(String::new, |read| {
+                percent_encode(&format!("/{}/{}", read.access.bucket(), read.key))
+            }),
+            ..SlowRequest::default()
+        });
+    }
+}
+
+async fn write_object(output: &mut Output, key: &str, mut object: OpenObject) -> io::Result<()> {
+    let (size, mut written_bytes) = (object.manifest.size, 0);
+    let header = tar::header(&tar::member_name(key), size, object.manifest.modified_ms);
+    output.write(&header).await?;
+    while written_bytes < size {
+        let data = object
+            .body
+            .next()
+            .await
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        let data = data.map_err(io::Error::other)?;
+        written_bytes += data.len() as u64;
+        output.write(&data).await?;
+    }
+    output.write(tar::padding(size)).await
+}
+
+fn missing_keys_response(keys: &[&str]) -> S3Response<Body> {
+    let mut xml = String::from(
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?><Error><Code>BundleKeyNotFound</Code>\
+         <Message>One or more keys of the bundle do not exist.</Message><MissingKeys>",
+    );
+    for key in keys {
+        let key = if_valid_in_xml(key).unwrap_or_else(|| percent_encode(key));
+        xml.extend(["<Key>", &minimal_escape(key), "</Key>"]);
+    }
+    let headers =
+        HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/xml"))]);
+    let mut response =
+        S3Response::with_headers(Body::from(xml + "</MissingKeys></Error>"), headers);
+    response.status = Some(StatusCode::NOT_FOUND);
+    response
+}

@@ -1,0 +1,131 @@
+//! The body of a bundle's response: collects the archive into chunks, compresses them, and passes
+//! them to the connection. At most three chunks are in memory.
+
+use super::request::Compression;
+use bytes::Bytes;
+use flate2::write::GzEncoder;
+use http_body_util::StreamBody;
+use hyper::HeaderMap;
+use hyper::body::Frame;
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TRAILER};
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+use s3s::{Body, S3Response};
+use std::io::{self, Write as _};
+use tokio::sync::mpsc;
+
+const CHUNK_BYTES: usize = 256 << 10;
+const TRAILER_NAMES: &str = "x-tigris-bundle-count, x-tigris-bundle-bytes, x-tigris-bundle-skipped";
+
+/// The values of the response's trailers.
+#[derive(Default)]
+pub(super) struct Totals {
+    pub(super) object_count: usize,
+    pub(super) object_bytes: u64,
+    pub(super) skipped_count: usize,
+}
+
+/// Dropping an output without [`Output::finish`] fails the response.
+pub(super) struct Output {
+    chunk: Vec<u8>,
+    compressor: Option<Compressor>,
+    frames: mpsc::Sender<Frame<Bytes>>,
+}
+
+enum Compressor {
+    Gzip(Box<GzEncoder<Vec<u8>>>),
+    /// Each chunk becomes a frame of its own.
+    Zstd,
+}
+
+impl Compressor {
+    fn compress(&mut self, chunk: &[u8], is_last: bool) -> io::Result<Vec<u8>> {
+        match self {
+            Self::Gzip(encoder) => {
+                encoder.write_all(chunk)?;
+                if is_last {
+                    encoder.try_finish()?;
+                }
+                Ok(std::mem::take(encoder.get_mut()))
+            }
+            Self::Zstd => Ok(compress_to_vec(chunk, CompressionLevel::Fastest)),
+        }
+    }
+}
+
+impl Output {
+    pub(super) fn new(compression: Compression) -> (Self, S3Response<Body>) {
+        let (content_type, compressor) = match compression {
+            Compression::None => ("application/x-tar", None),
+            Compression::Gzip => {
+                let encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+                (
+                    "application/gzip",
+                    Some(Compressor::Gzip(Box::new(encoder))),
+                )
+            }
+            Compression::Zstd => ("application/zstd", Some(Compressor::Zstd)),
+        };
+        let (frames, receiver) = mpsc::channel::<Frame<Bytes>>(1);
+        let stream = futures::stream::unfold(Some(receiver), |receiver| async move {
+            let mut receiver = receiver?;
+            Some(match receiver.recv().await {
+                Some(frame) if frame.is_data() => (Ok(frame), Some(receiver)),
+                Some(trailers) => (Ok(trailers), None),
+                None => (Err(io::Error::other("the bundle is incomplete")), None),
+            })
+        });
+        let headers = HeaderMap::from_iter([
+            (CONTENT_TYPE, HeaderValue::from_static(content_type)),
+            (TRAILER, HeaderValue::from_static(TRAILER_NAMES)),
+        ]);
+        let body = Body::http_body_unsync(StreamBody::new(futures::StreamExt::fuse(stream)));
+        let output = Self {
+            chunk: Vec::with_capacity(CHUNK_BYTES),
+            compressor,
+            frames,
+        };
+        (output, S3Response::with_headers(body, headers))
+    }
+
+    /// Fails if the client has disconnected.
+    pub(super) async fn write(&mut self, mut data: &[u8]) -> io::Result<()> {
+        while !data.is_empty() {
+            if self.chunk.len() == CHUNK_BYTES {
+                self.send_chunk(false).await?;
+                self.chunk.reserve_exact(CHUNK_BYTES);
+            }
+            let (head, rest) = data.split_at(data.len().min(CHUNK_BYTES - self.chunk.len()));
+            self.chunk.extend_from_slice(head);
+            data = rest;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn finish(mut self, totals: &Totals) -> io::Result<()> {
+        self.send_chunk(true).await?;
+        let names = TRAILER_NAMES.split(", ").map(HeaderName::from_static);
+        let values: [HeaderValue; 3] = [
+            totals.object_count.into(),
+            totals.object_bytes.into(),
+            totals.skipped_count.into(),
+        ];
+        let trailers = names.zip(values).collect();
+        self.send(Frame::trailers(trailers)).await
+    }
+
+    async fn send_chunk(&mut self, is_last: bool) -> io::Result<()> {
+        let mut chunk = std::mem::take(&mut self.chunk);
+        if let Some(mut compressor) = self.compressor.take() {
+            // Compressing a chunk takes milliseconds, which would delay other requests.
+            let compress = move || (compressor.compress(&chunk, is_last), compressor);
+            let (result, compressor) = tokio::task::spawn_blocking(compress).await?;
+            (chunk, self.compressor) = (result?, Some(compressor));
+        }
+        self.send(Frame::data(chunk.into())).await
+    }
+
+    async fn send(&mut self, frame: Frame<Bytes>) -> io::Result<()> {
+        let result = self.frames.send(frame).await;
+        result.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}

@@ -1,0 +1,198 @@
+//! The headers and the body of a bundle request.
+
+use crate::errors::{Rejection, not_implemented};
+use crate::request::headers::{joined_values, reject_unsupported};
+use hyper::HeaderMap;
+use quick_xml::Reader;
+use quick_xml::escape::unescape;
+use quick_xml::events::Event;
+use serde::de::{SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use std::fmt;
+
+const KEYS_MAX: usize = 5000;
+const FORMAT_HEADER: &str = "x-tigris-bundle-format";
+const ON_ERROR_HEADER: &str = "x-tigris-bundle-on-error";
+const COMPRESSION_HEADER: &str = "x-tigris-bundle-compression";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum OnError {
+    Skip,
+    Fail,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Compression {
+    None,
+    Gzip,
+    Zstd,
+}
+
+pub(super) struct Options {
+    pub(super) on_error: OnError,
+    pub(super) compression: Compression,
+}
+
+impl Options {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
+        reject_unsupported(headers)?;
+        let is_unsupported = |name: &&str| {
+            *name == "range"
+                || name.starts_with("if-")
+                || name.starts_with("x-tigris-snapshot")
+                || name.starts_with("x-tigris-bundle-")
+                    && ![FORMAT_HEADER, ON_ERROR_HEADER, COMPRESSION_HEADER].contains(name)
+        };
+        if let Some(name) = headers
+            .keys()
+            .map(hyper::header::HeaderName::as_str)
+            .find(is_unsupported)
+        {
+            return Err(not_implemented(&format!("The header {name} on a bundle")));
+        }
+        let invalid = |name: &str, values: &str| {
+            Rejection::new(
+                "InvalidArgument",
+                format!("The header {name} must be {values}."),
+            )
+        };
+        if joined_values(headers, FORMAT_HEADER).as_deref() != Some("tar") {
+            return Err(invalid(FORMAT_HEADER, "tar"));
+        }
+        let on_error = match joined_values(headers, ON_ERROR_HEADER).as_deref() {
+            None | Some("skip") => OnError::Skip,
+            Some("fail") => OnError::Fail,
+            Some(_) => return Err(invalid(ON_ERROR_HEADER, "skip or fail")),
+        };
+        let compression = match joined_values(headers, COMPRESSION_HEADER).as_deref() {
+            None | Some("none") => Compression::None,
+            Some("gzip") => Compression::Gzip,
+            Some("zstd") => Compression::Zstd,
+            Some(_) => return Err(invalid(COMPRESSION_HEADER, "none, gzip or zstd")),
+        };
+        Ok(Self {
+            on_error,
+            compression,
+        })
+    }
+}
+
+/// Parses `{"keys": [...]}` or `<Bundle><Object><Key>...`.
+pub(super) fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
+    let keys = if body.trim_ascii_start().starts_with(b"<") {
+        parse_xml(body).ok_or_else(|| "the XML is not a Bundle of Objects with Keys".to_owned())
+    } else {
+        let document = serde_json::from_slice::<JsonDocument>(body);
+        document.map(|document| document.keys).map_err(|error| {
+            format!(
+                "the JSON is not an object with a list of keys, at line {}, column {}",
+                error.line(),
+                error.column()
+            )
+        })
+    };
+    let keys = keys.and_then(|keys| match keys.len() {
+        1..=KEYS_MAX => Ok(keys),
+        0 => Err("it has no keys".to_owned()),
+        _ => Err("it has too many keys".to_owned()),
+    });
+    keys.map_err(|reason| {
+        let message = format!("The body of a bundle must list 1 to {KEYS_MAX} keys, but {reason}.");
+        Rejection::new("InvalidArgument", message)
+    })
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonDocument {
+    #[serde(deserialize_with = "first_keys")]
+    keys: Vec<String>,
+}
+
+/// Keeps at most one key too many, since a key takes more memory than its text.
+fn first_keys<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    struct KeysVisitor;
+    impl<'de> Visitor<'de> for KeysVisitor {
+        type Value = Vec<String>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a list of keys")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<String>, A::Error> {
+            let mut keys = Vec::new();
+            while let Some(key) = list.next_element()? {
+                if keys.len() <= KEYS_MAX {
+                    keys.push(key);
+                }
+            }
+            Ok(keys)
+        }
+    }
+    deserializer.deserialize_seq(KeysVisitor)
+}
+
+fn parse_xml(body: &[u8]) -> Option<Vec<String>> {
+    let text = std::str::from_utf8(body).ok()?;
+    let (mut reader, mut keys, mut depth) = (Reader::from_str(text), Vec::new(), 0_usize);
+    loop {
+        match reader.read_event().ok()? {
+            Event::Start(element) => match (depth, element.local_name().as_ref()) {
+                (0, b"Bundle") | (1, b"Object") => depth += 1,
+                (2, b"Key") => {
+                    let span = reader.read_to_end(element.name()).ok()?;
+                    let key = text.get(span.start as usize..span.end as usize)?;
+                    keys.push(
+                        unescape(key)
+                            .ok()
+                            .filter(|_| !key.contains('<'))?
+                            .into_owned(),
+                    );
+                }
+                _ => return None,
+            },
+            Event::End(_) => depth = depth.checked_sub(1)?,
+            Event::Text(text) if text.trim_ascii().is_empty() => {}
+            Event::Decl(_) | Event::Comment(_) => {}
+            Event::Eof => return (depth == 0).then_some(keys),
+            _ => return None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_and_xml_list_the_same_keys() {
+        let xml = "<?xml version=\"1.0\"?>\n<Bundle xmlns=\"x\">\n<Object><Key>a&amp;b</Key></Object>\
+                   <Object><Key> c</Key></Object></Bundle>";
+        for body in [xml, r#"{"keys": ["a&b", " c"]}"#] {
+            assert_eq!(parse_keys(body.as_bytes()).unwrap(), ["a&b", " c"]);
+        }
+    }
+
+    #[test]
+    fn malformed_and_oversized_lists_are_rejected() {
+        let list = |count| serde_json::json!({ "keys": vec!["k"; count] }).to_string();
+        assert_eq!(
+            parse_keys(list(KEYS_MAX).as_bytes()).unwrap().len(),
+            KEYS_MAX
+        );
+        for body in [
+            "",
+            &list(0),
+            &list(KEYS_MAX + 1),
+            r#"{"keys": [1]}"#,
+            r#"{"keys": ["a"], "versions": ["1"]}"#,
+            "<Bundle><Object><Key>a</Key><VersionId>1</VersionId></Object></Bundle>",
+            "<Bundle><Object><Key>a</Key>",
+        ] {
+            assert_eq!(
+                parse_keys(body.as_bytes()).unwrap_err().code(),
+                "InvalidArgument"
+            );
+        }
+    }
+}

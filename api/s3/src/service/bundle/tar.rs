@@ -1,0 +1,140 @@
+//! Writes the headers of a POSIX (pax) tar archive whose members are all regular files.
+//!
+//! Invariant: no member's name leaves the directory into which the archive is extracted, and different
+//! keys get different names.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+const BLOCK_BYTES: usize = 512;
+pub(super) const END_OF_ARCHIVE: [u8; 2 * BLOCK_BYTES] = [0; _];
+/// The last member, which lists the keys that were skipped.
+pub(super) const ERRORS_MEMBER: &str = "__bundle_errors.json";
+const RESERVED_PREFIX: &str = "__bundle_";
+/// The directory of the keys that are not safe as paths.
+const ESCAPED_DIRECTORY: &str = "__bundle_escaped/";
+const NAME_BYTES_MAX: usize = 100;
+/// The largest number in a field of 11 octal digits.
+const NUMBER_MAX: u64 = (1 << 33) - 1;
+const REGULAR_FILE: u8 = b'0';
+const PAX_HEADER: u8 = b'x';
+
+/// Returns the key itself, unless it is absolute, has a `.` or `..` segment, would be taken for a
+/// directory or for one of the bundle's own members, or has a backslash or a control character. Such a
+/// key is percent-encoded into a single file name.
+pub(super) fn member_name(key: &str) -> Cow<'_, str> {
+    let is_unsafe = key.starts_with('/')
+        || key.ends_with('/')
+        || key.starts_with(RESERVED_PREFIX)
+        || key.split('/').any(|segment| matches!(segment, "." | ".."))
+        || key.contains(|character: char| character == '\\' || character.is_control());
+    if !is_unsafe {
+        return key.into();
+    }
+    let mut name = ESCAPED_DIRECTORY.to_owned();
+    for byte in key.bytes() {
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') {
+            name.push(byte.into());
+        } else {
+            let _ = write!(name, "%{byte:02X}");
+        }
+    }
+    name.into()
+}
+
+/// Returns the blocks that precede a member's data.
+pub(super) fn header(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
+    let fits_name_field = name.len() <= NAME_BYTES_MAX && name.is_ascii();
+    let mut records = String::new();
+    if !fits_name_field {
+        records += &pax_record("path", name);
+    }
+    if size > NUMBER_MAX {
+        records += &pax_record("size", &size.to_string());
+    }
+    let mut blocks = Vec::with_capacity(BLOCK_BYTES);
+    if !records.is_empty() {
+        let records_size = records.len() as u64;
+        blocks.extend(ustar_block("PaxHeader", records_size, 0, PAX_HEADER));
+        blocks.extend_from_slice(records.as_bytes());
+        blocks.extend_from_slice(padding(records_size));
+    }
+    // A truncated name could end in `/..`, so readers without pax support get a placeholder.
+    let short_name = if fits_name_field {
+        name
+    } else {
+        "__bundle_long_name"
+    };
+    blocks.extend(ustar_block(
+        short_name,
+        size,
+        modified_ms / 1000,
+        REGULAR_FILE,
+    ));
+    blocks
+}
+
+/// Returns the bytes that follow a member's data.
+pub(super) fn padding(size: u64) -> &'static [u8] {
+    &END_OF_ARCHIVE[..(size.next_multiple_of(BLOCK_BYTES as u64) - size) as usize]
+}
+
+/// A record starts with its own length, including the digits of that length.
+fn pax_record(keyword: &str, value: &str) -> String {
+    let text = format!(" {keyword}={value}\n");
+    let digit_count = |number: usize| number.ilog10() as usize + 1;
+    let length = text.len() + digit_count(text.len() + digit_count(text.len()));
+    format!("{length}{text}")
+}
+
+fn ustar_block(name: &str, size: u64, modified_s: u64, kind: u8) -> [u8; BLOCK_BYTES] {
+    let mut block = [0; BLOCK_BYTES];
+    let (size, modified_s) = (size.min(NUMBER_MAX), modified_s.min(NUMBER_MAX));
+    // Mode, owner, group, size, time, and spaces in place of the checksum.
+    let numbers =
+        format!("0000644\x000000000\x000000000\0{size:011o}\0{modified_s:011o}\0        ");
+    block[..name.len()].copy_from_slice(name.as_bytes());
+    block[100..156].copy_from_slice(numbers.as_bytes());
+    block[156] = kind;
+    block[257..265].copy_from_slice(b"ustar\x0000");
+    let checksum: u32 = block.iter().copied().map(u32::from).sum();
+    block[148..155].copy_from_slice(format!("{checksum:06o}\0").as_bytes());
+    block
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsafe_keys_become_single_file_names() {
+        for key in ["a/b.jpg", "..a/b..", "größe 1", "a//b"] {
+            assert_eq!(member_name(key), key);
+        }
+        for (key, name) in [
+            ("../a", "%2E%2E%2Fa"),
+            ("/a", "%2Fa"),
+            ("a/", "a%2F"),
+            ("a\\b\n", "a%5Cb%0A"),
+            (ERRORS_MEMBER, "__bundle_errors%2Ejson"),
+            ("__bundle_escaped/%2Fa", "__bundle_escaped%2F%252Fa"),
+        ] {
+            assert_eq!(member_name(key), format!("{ESCAPED_DIRECTORY}{name}"));
+        }
+    }
+
+    #[test]
+    fn pax_records_state_their_own_length() {
+        for value_bytes in 0..1100 {
+            let record = pax_record("path", &"a".repeat(value_bytes));
+            assert_eq!(record.split(' ').next().unwrap().parse(), Ok(record.len()));
+        }
+    }
+
+    #[test]
+    fn size_above_8_gib_is_in_a_pax_record() {
+        let blocks = header("a", 1 << 33, 0);
+        assert_eq!(blocks.len(), 3 * BLOCK_BYTES);
+        assert!(blocks[BLOCK_BYTES..].starts_with(b"19 size=8589934592\n"));
+    }
+}

@@ -1,0 +1,364 @@
+//! Reads a batch: with one request where possible, and otherwise with one request per item.
+
+use super::{GetItem, GotItem, GotMany, Outage, SINGLE_REQUESTS_MAX, check_item_count};
+use crate::native::config::GetOptions;
+use crate::native::error::{Error, Failure, unexpected_response};
+use crate::native::link::{Event, GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants, UnsentRequest};
+use crate::native::objects::{object_request, verify_read};
+use crate::native::results::{Got, Served};
+use crate::native::retry::{RetrySafety, RetryState};
+use crate::native::{Client, Route};
+use futures::StreamExt as _;
+use std::sync::Arc;
+use tenfour_rdma::{Buffer, GrantError};
+use tenfour_types::limits::KEY_BYTES_MAX;
+use tenfour_types::native::batch::{
+    BUFFER_TOO_SMALL, ItemResult, ReadItem, buffer_too_small_message, split_into_messages,
+};
+use tenfour_types::native::{Operation, Refusal, Response, Retry, ToGateway};
+
+/// Size of the buffer for a single request, whose object's size is not known yet.
+const GUESSED_BYTES: usize = 512 << 10;
+/// Number of times that the size of a longer object is looked up, in case it keeps being replaced.
+const SIZE_LOOKUPS_MAX: usize = 3;
+
+/// The state of one call.
+struct BatchReader<'a> {
+    client: &'a Client,
+    bucket: &'a str,
+    items: &'a [GetItem],
+    /// `None` while the gateway may write to it, or if it was lost with a connection.
+    buffer: Option<Buffer>,
+    /// The end of the data in the buffer.
+    filled_bytes: usize,
+    /// The items that are left for single requests.
+    single_items: Vec<usize>,
+    /// An item without a final result has the error of its last attempt.
+    output: GotMany,
+}
+
+impl Client {
+    /// Reads up to 1,024 objects, or ranges of them, from one bucket into one buffer.
+    ///
+    /// The data is packed without padding. It is in the order of `items` unless an item failed or was
+    /// retried, so locate it with [`GotItem::span`]. An item that does not fit in the rest of the
+    /// buffer fails with the code [`BUFFER_TOO_SMALL`]; see [`GotMany::missing_bytes`].
+    ///
+    /// A missing or denied key fails only its own item. The call itself fails if there are too many
+    /// items, or if no gateway served it. The buffer is returned as by [`Client::get_object`].
+    pub async fn get_many(
+        &self,
+        bucket: &str,
+        items: &[GetItem],
+        destination: Buffer,
+    ) -> (Option<Buffer>, Result<GotMany, Error>) {
+        if let Err(error) = check_item_count(items.len()) {
+            return (Some(destination), Err(error));
+        }
+        let mut reader = BatchReader {
+            client: self,
+            bucket,
+            items,
+            buffer: Some(destination),
+            filled_bytes: 0,
+            single_items: Vec::new(),
+            output: GotMany {
+                items: vec![Err(Error::Broken); items.len()],
+                missing_bytes: 0,
+                served: Served {
+                    carrier: String::new(),
+                    fabric: String::new(),
+                },
+            },
+        };
+        let result = match reader.read_together().await {
+            Ok(()) => reader.read_singly().await,
+            Err(error) => Err(error),
+        };
+        (reader.buffer, result.map(|()| reader.output))
+    }
+
+    /// Reads one item into a buffer of its own, of at most `max_bytes`. If the item is longer,
+    /// returns its length instead.
+    async fn get_alone(
+        &self,
+        bucket: &str,
+        item: &GetItem,
+        (mut buffer_bytes, max_bytes): (usize, usize),
+    ) -> Result<Result<(Buffer, Got), u64>, Error> {
+        let options = item.options();
+        let mut lookups_left = SIZE_LOOKUPS_MAX;
+        loop {
+            // The caller may hold the whole pool, so do not wait for it.
+            let buffer = self.inner.domain.pool().try_lease(buffer_bytes.max(1));
+            let buffer =
+                buffer.unwrap_or_else(|| self.adopt_bytes(vec![0; buffer_bytes.max(1)].into()));
+            match self.get_object(bucket, &item.key, buffer, &options).await {
+                (buffer, Ok(got)) => return Ok(Ok((buffer.ok_or(Error::Broken)?, got))),
+                (_, Err(error)) if error.code() == Some("InvalidRequest") && lookups_left > 0 => {
+                    lookups_left -= 1;
+                }
+                (_, Err(error)) => return Err(error),
+            }
+            let (start, end) = self.head_object(bucket, &item.key, &options).await?.range;
+            let item_bytes = end.saturating_sub(start);
+            if item_bytes > max_bytes as u64 {
+                return Ok(Err(item_bytes));
+            }
+            buffer_bytes = item_bytes as usize;
+        }
+    }
+}
+
+impl GetItem {
+    fn options(&self) -> GetOptions {
+        GetOptions {
+            range: self.range,
+            ..GetOptions::default()
+        }
+    }
+}
+
+impl BatchReader<'_> {
+    fn free_bytes(&self) -> usize {
+        self.buffer
+            .as_ref()
+            .map_or(0, |buffer| buffer.len() - self.filled_bytes)
+    }
+
+    /// Requests the items as a batch, and then again those that may be retried.
+    async fn read_together(&mut self) -> Result<(), Error> {
+        let mut attempts = RetryState::new(self.client, RetrySafety::ReadOnly);
+        // An invalid key might not fit in a message. A single request reports its error.
+        let (mut pending, invalid_items): (Vec<usize>, _) =
+            (0..self.items.len()).partition(|index| self.items[*index].key.len() <= KEY_BYTES_MAX);
+        self.single_items = invalid_items;
+        let mut has_results = false;
+        while !pending.is_empty() {
+            let failure = match self.attempt(&mut pending).await {
+                Ok(None) => break,
+                Ok(Some(item_failure)) => {
+                    has_results = true;
+                    item_failure
+                }
+                Err(failure) => failure,
+            };
+            if let Err(error) = attempts.wait_for_retry(failure).await {
+                return if has_results { Ok(()) } else { Err(error) };
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves in `pending` the items that may be retried, and returns the failure of one of them.
+    async fn attempt(&mut self, pending: &mut Vec<usize>) -> Result<Option<Failure>, Failure> {
+        let response = match self.client.route().await? {
+            Route::Rdma(link) if self.client.supports_batches(&link).await? => self
+                .request(&link, pending)
+                .await?
+                .map(|results| (link, results)),
+            _ => None,
+        };
+        let Some((link, results)) = response else {
+            self.single_items.append(pending);
+            return Ok(None);
+        };
+        let (start, mut retryable_failure) = (self.filled_bytes, None);
+        let mut oversized_items = Vec::new();
+        for (index, item_result) in std::mem::take(pending).into_iter().zip(results) {
+            let ItemResult {
+                offset_or_size,
+                result,
+            } = item_result;
+            let result = match result {
+                Ok(response) => {
+                    let offset = start.saturating_add(offset_or_size as usize);
+                    self.verify(&link, index, offset, response).await
+                }
+                Err(rejection) if rejection.code == BUFFER_TOO_SMALL => {
+                    oversized_items.push((index, offset_or_size));
+                    continue;
+                }
+                Err(rejection) => Err(rejection.into()),
+            };
+            self.output.items[index] = result.map_err(|failure| {
+                if failure.error.is_retryable() {
+                    pending.push(index);
+                    retryable_failure = Some(failure.clone());
+                }
+                failure.error
+            });
+        }
+        let (is_caller_memory, bytes) = (self.is_caller_memory(), self.filled_bytes - start);
+        self.client
+            .record_transfer(is_caller_memory, &self.output.served, bytes);
+        for (index, bytes) in oversized_items {
+            // The item may still fit if the buffer is larger than a grant, or other items failed.
+            if bytes <= self.free_bytes() as u64 {
+                self.single_items.push(index);
+            } else {
+                self.reject_oversized(index, bytes);
+            }
+        }
+        Ok(retryable_failure)
+    }
+
+    fn is_caller_memory(&self) -> bool {
+        self.buffer.as_ref().is_some_and(Buffer::is_host)
+    }
+
+    /// Sends one request, for which the gateway writes to the free part of the buffer. Returns `None`
+    /// if the RDMA device cannot register the buffer.
+    async fn request(
+        &mut self,
+        link: &Arc<Link>,
+        indexes: &[usize],
+    ) -> Result<Option<Vec<ItemResult>>, Failure> {
+        let granted_bytes = self.free_bytes().min(GRANT_BYTES_MAX);
+        let range = self.filled_bytes..self.filled_bytes + granted_bytes;
+        let lost_buffer_error = Error::Buffer("the buffer was lost with the connection");
+        let buffer = self.buffer.take().ok_or(lost_buffer_error)?;
+        let grant = match link.core.connection.grant_write(buffer, range, GRANT_TTL) {
+            Ok(grant) => grant,
+            Err(rejection) => {
+                self.buffer = Some(rejection.buffer);
+                return match rejection.error {
+                    GrantError::NoResources if self.is_caller_memory() => Ok(None),
+                    error => Err(error.into()),
+                };
+            }
+        };
+        let operation = Operation::GetMany {
+            count: indexes.len() as u32,
+            destination: (granted_bytes > 0).then(|| grant.remote()),
+        };
+        let grants = RequestGrants {
+            write_grant: Some(grant),
+            ..RequestGrants::default()
+        };
+        let mut call = match link.register_call(grants).await {
+            Ok(call) => call,
+            Err(UnsentRequest { failure, grants }) => {
+                self.buffer = grants.into_buffer().await;
+                return Err(failure);
+            }
+        };
+        if let Err(failure) = call.send(object_request(self.bucket, "", operation)).await {
+            self.buffer = call.reclaim_grants().await.into_buffer().await;
+            return Err(failure);
+        }
+        let messages = split_into_messages(indexes.iter().map(|index| ReadItem {
+            key: self.items[*index].key.clone(),
+            range: self.items[*index].range,
+        }));
+        for items in messages {
+            let message = ToGateway::ReadItems { id: call.id, items };
+            // After a failure the connection is broken, and the next event returns the buffer.
+            if call.send_followup(&message).await.is_err() {
+                break;
+            }
+        }
+        let mut results = Vec::with_capacity(indexes.len());
+        let response_timeout = self.client.response_timeout(granted_bytes);
+        let reply = loop {
+            match call.next_event(response_timeout).await {
+                Event::ItemResults(more) if results.len() < indexes.len() => results.extend(more),
+                Event::Reply(reply) => break reply,
+                Event::Broken(grants) => {
+                    self.buffer = grants.into_buffer().await;
+                    return Err(Failure::connection_broken(false));
+                }
+                _ => {}
+            }
+        };
+        self.buffer = reply.grants.into_buffer().await;
+        self.output.served = Served {
+            carrier: link.transport_name().to_owned(),
+            fabric: reply.node_transport,
+        };
+        match reply.result? {
+            Response::BatchDone if results.len() == indexes.len() => Ok(Some(results)),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    /// Verifies the data that the gateway wrote to `offset` for an item.
+    async fn verify(
+        &mut self,
+        link: &Link,
+        index: usize,
+        offset: usize,
+        response: Response,
+    ) -> Result<GotItem, Failure> {
+        let buffer = self.buffer.as_deref().unwrap_or_default();
+        let data = buffer.get(offset..).filter(|_| offset >= self.filled_bytes);
+        let (data, served) = (
+            data.ok_or_else(unexpected_response)?,
+            self.output.served.clone(),
+        );
+        let got = verify_read(response, data, served, link.digest_kind).await?;
+        let got = got.check_range(&self.items[index].options())?;
+        Ok(self.accept(got, offset))
+    }
+
+    fn accept(&mut self, got: Got, offset: usize) -> GotItem {
+        self.filled_bytes = offset + got.bytes;
+        GotItem {
+            object: got.object,
+            range: got.range,
+            offset,
+            bytes: got.bytes,
+        }
+    }
+
+    fn reject_oversized(&mut self, index: usize, bytes: u64) {
+        self.output.missing_bytes = self.output.missing_bytes.saturating_add(bytes);
+        self.output.items[index] = Err(Error::Refused(Refusal {
+            code: BUFFER_TOO_SMALL.to_owned(),
+            message: buffer_too_small_message(bytes),
+            retry: Retry::Never,
+        }));
+    }
+
+    /// Reads the remaining items with a request each, and copies them into the buffer. Long items are
+    /// read one at a time, which bounds the memory for the copies.
+    async fn read_singly(&mut self) -> Result<(), Error> {
+        let (client, bucket, items) = (self.client, self.bucket, self.items);
+        let (outage, guess) = (&Outage::default(), GUESSED_BYTES.min(self.free_bytes()));
+        let start_read = |index: usize| async move {
+            let read = Box::pin(client.get_alone(bucket, &items[index], (guess, guess)));
+            (index, outage.run(read).await)
+        };
+        let mut reads = futures::stream::iter(std::mem::take(&mut self.single_items))
+            .map(start_read)
+            .buffered(SINGLE_REQUESTS_MAX);
+        while let Some((index, mut result)) = reads.next().await {
+            let free_bytes = self.free_bytes();
+            if let Ok(Err(bytes)) = result
+                && bytes <= free_bytes as u64
+            {
+                let read = client.get_alone(bucket, &items[index], (bytes as usize, free_bytes));
+                result = outage.run(Box::pin(read)).await;
+            }
+            match result {
+                Ok(Ok((data, got))) if got.bytes <= free_bytes => {
+                    let (offset, buffer) = (self.filled_bytes, self.buffer.as_mut());
+                    buffer.ok_or(Error::Broken)?[offset..offset + got.bytes]
+                        .copy_from_slice(&data[..got.bytes]);
+                    if self.is_caller_memory() {
+                        client.inner.record_copy(got.bytes);
+                    }
+                    self.output.served = got.served.clone();
+                    self.output.items[index] = Ok(self.accept(got, offset));
+                }
+                Ok(Ok((_, got))) => self.reject_oversized(index, got.bytes as u64),
+                Ok(Err(bytes)) => self.reject_oversized(index, bytes),
+                Err(error) => self.output.items[index] = Err(error),
+            }
+        }
+        match outage.0.get() {
+            Some(error) if self.output.items.iter().all(Result::is_err) => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+}

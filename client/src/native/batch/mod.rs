@@ -1,0 +1,158 @@
+//! Batches: many objects of one bucket in one call, with a result for each.
+//!
+//! A batch is not a transaction or a snapshot. Each key is authorized, audited and linearizable by
+//! itself, and is retried as a single call would be. Over HTTP, and with gateways that predate
+//! batches, the same calls send one request per key.
+
+mod get;
+mod put;
+
+use super::Client;
+use super::config::PutOptions;
+use super::error::{Error, Failure, unexpected_response};
+use super::link::Link;
+use super::objects::object_request;
+use super::results::Served;
+use std::sync::{Arc, OnceLock};
+use tenfour_rdma::Frozen;
+use tenfour_types::native::batch::PROBE_RESOURCE;
+use tenfour_types::native::{ObjectInfo, Operation, Range, Read, Response};
+
+pub use tenfour_types::native::batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL};
+
+/// Number of single requests in flight when a batch cannot be sent as such.
+const SINGLE_REQUESTS_MAX: usize = 16;
+
+/// An object, or a range of one, for [`Client::get_many`](super::Client::get_many).
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct GetItem {
+    /// The object's key.
+    pub key: String,
+    /// The bytes to read.
+    pub range: Range,
+}
+
+impl GetItem {
+    /// Names a whole object.
+    pub fn new(key: impl Into<String>) -> Self {
+        Self {
+            key: key.into(),
+            range: Range::All,
+        }
+    }
+
+    /// Restricts the read to a range.
+    #[must_use]
+    pub fn with_range(self, range: Range) -> Self {
+        Self { range, ..self }
+    }
+}
+
+/// An item that was read. Its data is `buffer[offset..offset + bytes]`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct GotItem {
+    /// The object's metadata.
+    pub object: ObjectInfo,
+    /// The byte range of the object that was read; the end is exclusive.
+    pub range: (u64, u64),
+    /// Position of the data in the buffer.
+    pub offset: usize,
+    /// Length of the data.
+    pub bytes: usize,
+}
+
+impl GotItem {
+    /// Returns the position of the data in the buffer.
+    pub fn span(&self) -> std::ops::Range<usize> {
+        self.offset..self.offset + self.bytes
+    }
+}
+
+/// Result of [`Client::get_many`](super::Client::get_many).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct GotMany {
+    /// One result per item, in the order of the request.
+    pub items: Vec<Result<GotItem, Error>>,
+    /// Total size of the items that failed with the code [`BUFFER_TOO_SMALL`]. A second call for
+    /// those items needs a buffer of this size.
+    pub missing_bytes: u64,
+    /// The transports used.
+    pub served: Served,
+}
+
+/// An object for [`Client::put_many`](super::Client::put_many).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PutItem {
+    /// The object's key.
+    pub key: String,
+    /// The object's data. Items may be slices of one buffer ([`Frozen::slice`]).
+    pub body: Frozen,
+    /// Headers, precondition and checksums, as for a single PUT.
+    pub options: PutOptions,
+}
+
+impl PutItem {
+    /// Creates an item with default options.
+    pub fn new(key: impl Into<String>, body: Frozen) -> Self {
+        Self {
+            key: key.into(),
+            body,
+            options: PutOptions::default(),
+        }
+    }
+
+    /// Replaces the options.
+    #[must_use]
+    pub fn with_options(self, options: PutOptions) -> Self {
+        Self { options, ..self }
+    }
+}
+
+fn check_item_count(count: usize) -> Result<(), Error> {
+    if count > BATCH_ITEMS_MAX {
+        return Err(Error::Buffer(
+            "a batch is limited to 1,024 items: split it into several calls",
+        ));
+    }
+    Ok(())
+}
+
+impl Client {
+    /// Returns whether the link's gateway supports batches. Asks it on first use.
+    async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, Failure> {
+        let probe = || async {
+            let request = object_request(PROBE_RESOURCE, "", Operation::Head(Read::default()));
+            match self.send_simple_request(link, request, false).await {
+                Ok((Response::BatchDone, _)) => Ok(true),
+                Ok(_) => Err(unexpected_response()),
+                Err(failure) if failure.error.code() == Some("InvalidBucketName") => Ok(false),
+                Err(failure) => Err(failure),
+            }
+        };
+        link.supports_batches.get_or_try_init(probe).await.copied()
+    }
+}
+
+/// Remembers that a single request of a batch gave up on reaching a gateway. The items that have not
+/// started then fail at once, instead of each retrying for as long again.
+#[derive(Default)]
+struct Outage(OnceLock<Error>);
+
+impl Outage {
+    async fn run<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        if let Some(error) = self.0.get() {
+            return Err(error.clone());
+        }
+        request.await.inspect_err(|error| {
+            if matches!(error, Error::Connect(_) | Error::Broken | Error::Http(_))
+                && error.is_retryable()
+            {
+                self.0.get_or_init(|| error.clone());
+            }
+        })
+    }
+}

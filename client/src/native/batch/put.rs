@@ -1,0 +1,253 @@
+//! Stores a batch. Small objects are sent together; large ones, and any retries, as single PUTs.
+
+use super::{Outage, PutItem, SINGLE_REQUESTS_MAX, check_item_count};
+use crate::native::config::PutDestination;
+use crate::native::error::{Error, Failure, unexpected_response};
+use crate::native::link::{Event, Link, RequestGrants};
+use crate::native::objects::object_request;
+use crate::native::put::PutCall;
+use crate::native::results::{Served, Stored};
+use crate::native::retry::{RetrySafety, RetryState};
+use crate::native::{Client, Route};
+use futures::StreamExt as _;
+use std::sync::Arc;
+use tenfour_rdma::Buffer;
+use tenfour_types::native::batch::{
+    ITEM_BYTES_PER_MESSAGE_MAX, ITEM_MESSAGES_MAX, PUT_MANY_BYTES_MAX, WriteItem, encoded_bytes,
+    split_into_messages,
+};
+use tenfour_types::native::{Operation, Response, ToGateway, TransferMode};
+
+/// Larger objects get stripes of their own, so sending them together gains nothing.
+const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
+/// Maximum encoded size of the items of one request. Any two consecutive messages together hold more
+/// than one can.
+const ITEM_BYTES_MAX: usize = (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
+/// Number of `PutMany` requests in flight for one call.
+const REQUESTS_MAX: usize = 4;
+
+type AttemptResult = Result<Stored, Failure>;
+
+/// The items of one `PutMany` request.
+#[derive(Default)]
+struct RequestItems {
+    indexes: Vec<usize>,
+    items: Vec<WriteItem>,
+    body_bytes: usize,
+    item_bytes: usize,
+}
+
+impl Client {
+    /// Stores up to 1,024 objects of any size in one bucket, and returns a result for each, in order.
+    /// Objects of up to 256 KiB are sent together, and share stripes.
+    ///
+    /// Each object is committed by itself, with its own precondition, and is retried like a
+    /// [`Client::put_object`]. The objects are stored concurrently: of two items with the same key,
+    /// either may be the last. If the call itself fails, nothing was sent.
+    pub async fn put_many(
+        &self,
+        bucket: &str,
+        items: &[PutItem],
+    ) -> Result<Vec<Result<Stored, Error>>, Error> {
+        check_item_count(items.len())?;
+        let find_link = |route| async move {
+            Ok(match route {
+                Route::Rdma(link) if self.supports_batches(&link).await? => Some(link),
+                _ => None,
+            })
+        };
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut first_attempts: Vec<Option<AttemptResult>> = vec![None; items.len()];
+        if let Some(link) = self.with_retries(&mut attempts, find_link).await? {
+            let link = &link;
+            let requests = plan_requests(link, bucket, items).await;
+            let send = |request: RequestItems| self.put_together(link, bucket, items, request);
+            let mut responses = futures::stream::iter(requests)
+                .map(send)
+                .buffer_unordered(REQUESTS_MAX);
+            while let Some(results) = responses.next().await {
+                for (index, result) in results {
+                    first_attempts[index] = Some(result);
+                }
+            }
+        }
+        let outage = &Outage::default();
+        let finish = |(index, first_attempt): (usize, Option<AttemptResult>)| async move {
+            let result = match first_attempt.transpose() {
+                Ok(Some(stored)) => Ok(stored),
+                unfinished => {
+                    let put = self.put_alone(bucket, &items[index], unfinished.err(), outage);
+                    Box::pin(put).await
+                }
+            };
+            (index, result)
+        };
+        let mut results = vec![Err(Error::Broken); items.len()];
+        let mut puts = futures::stream::iter(first_attempts.into_iter().enumerate())
+            .map(finish)
+            .buffer_unordered(SINGLE_REQUESTS_MAX);
+        while let Some((index, result)) = puts.next().await {
+            results[index] = result;
+        }
+        Ok(results)
+    }
+
+    /// Stores an item with single PUTs, if the failure of its batch allows a retry.
+    async fn put_alone(
+        &self,
+        bucket: &str,
+        item: &PutItem,
+        batch_failure: Option<Failure>,
+        outage: &Outage,
+    ) -> Result<Stored, Error> {
+        let mut attempts = self.new_put_attempts(&item.options);
+        let mut may_have_applied = false;
+        if let Some(failure) = batch_failure {
+            may_have_applied = failure.may_have_applied;
+            attempts.wait_for_retry(failure).await?;
+        }
+        let put = self.put(&mut attempts, item.call(bucket), &item.body);
+        match outage.run(put).await {
+            Ok((stored, _)) => Ok(stored),
+            Err(_) if may_have_applied => Err(Error::OutcomeUnknown),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends one request, and returns the results by item index. Returns none if the pool has no
+    /// space for the bodies.
+    async fn put_together(
+        &self,
+        link: &Arc<Link>,
+        bucket: &str,
+        items: &[PutItem],
+        request: RequestItems,
+    ) -> Vec<(usize, AttemptResult)> {
+        let Some(mut bodies) = self
+            .inner
+            .domain
+            .pool()
+            .try_lease(request.body_bytes.max(1))
+        else {
+            return Vec::new();
+        };
+        let mut offset = 0;
+        for index in &request.indexes {
+            let body = &items[*index].body;
+            bodies[offset..offset + body.len()].copy_from_slice(body);
+            offset += body.len();
+            if body.is_host() {
+                self.inner.record_copy(body.len());
+            }
+        }
+        let bodies = (offset > 0).then_some(bodies);
+        let results = self.send_items(link, bucket, request.items, bodies).await;
+        let results = results.unwrap_or_else(|failure| vec![Err(failure); request.indexes.len()]);
+        request.indexes.into_iter().zip(results).collect()
+    }
+
+    async fn send_items(
+        &self,
+        link: &Arc<Link>,
+        bucket: &str,
+        items: Vec<WriteItem>,
+        mut bodies: Option<Buffer>,
+    ) -> Result<Vec<AttemptResult>, Failure> {
+        let count = items.len();
+        let operation = Operation::PutMany {
+            count: count as u32,
+        };
+        let mut call = link.register_call(RequestGrants::default()).await?;
+        call.send(object_request(bucket, "", operation)).await?;
+        // The gateway stores nothing until it has all items and all bodies.
+        for items in split_into_messages(items) {
+            let message = ToGateway::WriteItems { id: call.id, items };
+            let send_result = call.send_followup(&message).await;
+            send_result.map_err(|_| Failure::connection_broken(false))?;
+        }
+        let protocol_failure = || Failure {
+            may_have_applied: true,
+            ..unexpected_response()
+        };
+        let mut results = Vec::with_capacity(count);
+        let reply = loop {
+            match call
+                .next_event(self.response_timeout(PUT_MANY_BYTES_MAX))
+                .await
+            {
+                Event::ChunkDestination(chunk, remote) => {
+                    let bodies = bodies.take().ok_or_else(protocol_failure)?;
+                    let write_result = call.write_chunk(bodies.freeze(), remote, chunk).await;
+                    write_result.map_err(|_| Failure::connection_broken(true))?;
+                }
+                Event::ItemResults(more) if results.len() < count => results.extend(more),
+                Event::Reply(reply) => break reply,
+                Event::Broken(_) => return Err(Failure::connection_broken(bodies.is_none())),
+                _ => return Err(protocol_failure()),
+            }
+        };
+        if reply.result? != Response::BatchDone || results.len() != count {
+            return Err(protocol_failure());
+        }
+        let served = Served {
+            carrier: link.transport_name().to_owned(),
+            fabric: reply.node_transport,
+        };
+        let results = results.into_iter().map(|item| match item.result? {
+            Response::Stored { etag, checksums } => Ok(Stored {
+                etag,
+                checksums,
+                served: served.clone(),
+            }),
+            _ => Err(protocol_failure()),
+        });
+        Ok(results.collect())
+    }
+}
+
+impl PutItem {
+    fn call<'a>(&'a self, bucket: &'a str) -> PutCall<'a> {
+        PutCall {
+            target: PutDestination::Object,
+            bucket,
+            key: &self.key,
+            options: &self.options,
+        }
+    }
+}
+
+/// Distributes the small items over as few requests as the protocol's limits allow.
+async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<RequestItems> {
+    let (mut requests, mut request) = (Vec::new(), RequestItems::default());
+    for (index, item) in items.iter().enumerate() {
+        let body_bytes = item.body.len();
+        if body_bytes > BATCHED_OBJECT_BYTES_MAX {
+            continue;
+        }
+        let options = &item.options;
+        let digest = link.digest_kind.digest(&item.body).await;
+        let write_item = WriteItem {
+            key: item.key.clone(),
+            headers: options.headers.clone(),
+            precondition: options.precondition.clone(),
+            content: item
+                .call(bucket)
+                .content(body_bytes, digest, TransferMode::Inline),
+        };
+        let item_bytes = encoded_bytes(&write_item);
+        if item_bytes > ITEM_BYTES_PER_MESSAGE_MAX {
+            continue;
+        }
+        if request.body_bytes + body_bytes > PUT_MANY_BYTES_MAX
+            || request.item_bytes + item_bytes > ITEM_BYTES_MAX
+        {
+            requests.push(std::mem::take(&mut request));
+        }
+        request.indexes.push(index);
+        request.items.push(write_item);
+        request.body_bytes += body_bytes;
+        request.item_bytes += item_bytes;
+    }
+    requests.extend((!request.items.is_empty()).then_some(request));
+    requests
+}

@@ -1,0 +1,202 @@
+//! Gathers short ranges of many stripes, with one request per node unless that exceeds a limit.
+//! Ranges in the same or in adjacent blocks share a disk read.
+//!
+//! This is only a fast path. It asks each shard's first holder once and never waits for memory. A
+//! range that it does not return is read by a [`Gather`](super::Gather), which also reports damage.
+
+use super::are_blocks_intact;
+use super::plan::needed_ranges;
+use crate::nodes::{FetchManyResponse, Inbox};
+use crate::shared::Shared;
+use bytes::Bytes;
+use std::ops::Range;
+use std::sync::Arc;
+use tenfour_erasure::geometry::StripeGeometry;
+use tenfour_ops::counters::increment;
+use tenfour_rdma::MESSAGE_BYTES_MAX;
+use tenfour_types::limits::CRC_BLOCK_BYTES;
+use tenfour_types::shard_service::{
+    BlockRange, FETCH_MANY_BYTES_MAX, FETCH_MANY_RANGES_MAX, ShardRef,
+};
+use tenfour_types::{NodeId, StripeRow};
+use tokio::time::{Instant, timeout_at};
+
+/// Ranges are merged only up to this length, so that they stay in the node's lane for short reads.
+const MERGED_BYTES_MAX: usize = 256 << 10;
+/// Upper bounds on the encoded size of a block checksum, and of the rest of a result or a response.
+const CHECKSUM_BYTES_MAX: usize = 10;
+const FRAMING_BYTES_MAX: usize = 16;
+/// Responses are awaited for this many hedge delays: giving up costs a request for every range.
+const HEDGE_DELAYS_MAX: u32 = 2;
+
+/// Blocks to fetch from one shard.
+struct Fetch<'a> {
+    node: NodeId,
+    row: &'a StripeRow,
+    shard: ShardRef,
+    blocks: Range<usize>,
+    chunks: Vec<Chunk>,
+}
+
+/// The part of a requested range that lies in one shard.
+struct Chunk {
+    /// Index of the requested range, and of this chunk among the range's chunks.
+    position: (usize, usize),
+    payload_range: Range<usize>,
+}
+
+/// Returns the verified data of each range of a stripe's data, or `None` if it did not arrive.
+pub(crate) async fn gather_many(
+    shared: &Shared,
+    ranges: &[(Arc<StripeRow>, Range<usize>)],
+) -> Vec<Option<Vec<Bytes>>> {
+    let (fetches, chunk_counts) = plan_fetches(shared, ranges);
+    let fetches = merge_adjacent(fetches);
+    let mut chunks: Vec<Vec<Option<Bytes>>> = chunk_counts
+        .into_iter()
+        .map(|count| vec![None; count.max(1)])
+        .collect();
+    let (requests, inbox) = (split_into_requests(&fetches), Inbox::new());
+    let mut pending_count = 0;
+    for (tag, request) in requests.iter().enumerate() {
+        pending_count += usize::from(send_request(shared, request, &inbox, tag).is_some());
+    }
+    let deadline = Instant::now() + HEDGE_DELAYS_MAX * shared.nodes.fetch_hedge_delay();
+    let mut responses = Vec::new();
+    if pending_count > 0 {
+        let all_responses = timeout_at(deadline, inbox.take(pending_count)).await;
+        responses = all_responses.unwrap_or_else(|_| inbox.take_now());
+    }
+    for FetchManyResponse { tag, result } in responses {
+        let Some((grant, tables)) = result else {
+            continue;
+        };
+        let mut memory = Bytes::from_owner(grant.seal().await.into_buffer().freeze());
+        for (fetch, table) in requests[tag].iter().zip(tables) {
+            let (blocks, start) = (memory.split_to(fetch.blocks.len()), fetch.blocks.start);
+            let index = fetch.shard.index;
+            if table.is_ok_and(|table| are_blocks_intact(fetch.row, index, start, &blocks, &table))
+            {
+                for Chunk {
+                    position,
+                    payload_range,
+                } in &fetch.chunks
+                {
+                    let chunk =
+                        blocks.slice(payload_range.start - start..payload_range.end - start);
+                    chunks[position.0][position.1] = Some(chunk);
+                }
+            }
+        }
+    }
+    let complete_range = |chunks: Vec<Option<Bytes>>| chunks.into_iter().collect();
+    chunks.into_iter().map(complete_range).collect()
+}
+
+/// Returns a fetch for each chunk of the ranges whose disks are all ready, and each range's number of
+/// chunks.
+fn plan_fetches<'a>(
+    shared: &Shared,
+    ranges: &'a [(Arc<StripeRow>, Range<usize>)],
+) -> (Vec<Fetch<'a>>, Vec<usize>) {
+    let (map, health_view) = (shared.metadata.map(), shared.nodes.view_for_reading());
+    let plan_range = |range_index: usize| -> Option<Vec<Fetch<'a>>> {
+        let (row, range) = &ranges[range_index];
+        let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())?;
+        let shard_ranges = needed_ranges(geometry, range.clone()).into_iter();
+        let fetches = shard_ranges.enumerate().map(|(chunk_index, shard_range)| {
+            let index = shard_range.index;
+            let disk = map.holders(row, index).next()?;
+            let node = map.node_of(disk)?;
+            (health_view.is_ready(node, disk) && !map.is_lost(disk)).then(|| Fetch {
+                node,
+                row,
+                shard: ShardRef {
+                    stripe: row.id,
+                    index,
+                    disk,
+                    digest: row.digests[index.get()],
+                },
+                blocks: shard_range.block_range,
+                chunks: vec![Chunk {
+                    position: (range_index, chunk_index),
+                    payload_range: shard_range.payload_range,
+                }],
+            })
+        });
+        fetches.collect()
+    };
+    let (mut fetches, mut chunk_counts) = (Vec::new(), Vec::new());
+    for range_index in 0..ranges.len() {
+        let range_fetches = plan_range(range_index).unwrap_or_default();
+        chunk_counts.push(range_fetches.len());
+        fetches.extend(range_fetches);
+    }
+    (fetches, chunk_counts)
+}
+
+/// Sorts the fetches by node, and merges those that overlap or touch.
+fn merge_adjacent(mut fetches: Vec<Fetch<'_>>) -> Vec<Fetch<'_>> {
+    fetches.sort_unstable_by_key(|fetch| {
+        let ShardRef { stripe, index, .. } = fetch.shard;
+        (fetch.node, stripe, index.get(), fetch.blocks.start)
+    });
+    fetches.dedup_by(|next, previous| {
+        let end = next.blocks.end.max(previous.blocks.end);
+        let is_mergeable = next.shard == previous.shard
+            && next.blocks.start <= previous.blocks.end
+            && end - previous.blocks.start <= MERGED_BYTES_MAX;
+        if is_mergeable {
+            previous.blocks.end = end;
+            previous.chunks.append(&mut next.chunks);
+        }
+        is_mergeable
+    });
+    fetches
+}
+
+/// Splits sorted fetches into runs that each go to one node and stay within the protocol's limits.
+fn split_into_requests<'a, 'row>(mut fetches: &'a [Fetch<'row>]) -> Vec<&'a [Fetch<'row>]> {
+    let mut requests = Vec::new();
+    while let Some(first) = fetches.first() {
+        let (mut data_bytes, mut response_bytes) = (0, FRAMING_BYTES_MAX);
+        let fitting_fetches = fetches.iter().take_while(|fetch| {
+            let block_count = fetch.row.shard_bytes().div_ceil(CRC_BLOCK_BYTES);
+            data_bytes += fetch.blocks.len();
+            response_bytes += FRAMING_BYTES_MAX + block_count * CHECKSUM_BYTES_MAX;
+            fetch.node == first.node
+                && data_bytes <= FETCH_MANY_BYTES_MAX
+                && response_bytes <= MESSAGE_BYTES_MAX
+        });
+        let count = fitting_fetches.count().clamp(1, FETCH_MANY_RANGES_MAX);
+        let (request, rest) = fetches.split_at(count);
+        requests.push(request);
+        fetches = rest;
+    }
+    requests
+}
+
+/// Returns `None` if the node is not connected or is busy, or memory is short.
+fn send_request(
+    shared: &Shared,
+    fetches: &[Fetch<'_>],
+    inbox: &Arc<Inbox<FetchManyResponse>>,
+    tag: usize,
+) -> Option<()> {
+    let link = shared.nodes.link(fetches.first()?.node)?;
+    let bytes = fetches.iter().map(|fetch| fetch.blocks.len()).sum();
+    let memory = &shared.memory;
+    let buffer = memory
+        .has_headroom_for(bytes)
+        .then(|| memory.pool().try_lease(bytes))??;
+    let to_block_range = |fetch: &Fetch<'_>| BlockRange {
+        shard: fetch.shard,
+        offset: fetch.blocks.start as u32,
+        bytes: fetch.blocks.len() as u32,
+    };
+    let ranges = fetches.iter().map(to_block_range).collect();
+    link.fetch_many(ranges, buffer, inbox, tag).ok()?;
+    shared.counters.traffic.record_fetch(link.provider(), bytes);
+    increment(&shared.counters.batched_fetches);
+    Some(())
+}

@@ -1,0 +1,193 @@
+//! **The GET protocol for a batch.** The steps are those of [`super`], but one query per metadata
+//! group looks up all its keys, and one message per node fetches all its ranges. Whatever that does
+//! not yield is left to the ordinary read, which retries, hedges and reconstructs.
+
+use super::ObjectReader;
+use super::buffer::ReadStep;
+use super::range::lookup_range;
+use crate::commit::Authorization;
+use crate::gateway::Gateway;
+use crate::gather::gather_many;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use std::collections::BTreeMap;
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse, Segment};
+use tenfour_ops::trace;
+use tenfour_ops::transfer::{
+    Authorize, AuthorizedBucket, BatchLookup, BodyStream, OpenObject, ReadError, ReadRange,
+};
+use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::level::BATCHED_READS_LEVEL;
+use tenfour_types::{MetaGroupId, ObjectKey};
+use tokio::time::Instant;
+
+/// A batch locates only this many bytes of each object. A reader looks up the rest as it needs it.
+const LOCATED_BYTES_MAX: u64 = 16 << 20;
+/// Longer reads gain nothing from sharing a message.
+const BATCHED_READ_BYTES_MAX: u64 = 1 << 20;
+/// Number of ordinary reads that a batch runs at the same time.
+const SINGLE_READS_MAX: usize = 32;
+
+impl Gateway {
+    /// Implements [`tenfour_ops::Backend::look_up_many`].
+    pub(crate) async fn look_up_many(
+        &self,
+        authorizer: &dyn Authorize,
+        reads: &[(&ObjectKey, ReadRange)],
+    ) -> Result<BatchLookup, ReadError> {
+        let metadata = self.metadata();
+        if metadata.level() < BATCHED_READS_LEVEL {
+            return Ok(BatchLookup::skipped(metadata.config(), reads.len()));
+        }
+        let bucket = self.authorize(authorizer).await?.bucket.id;
+        let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
+        for (position, &(key, range)) in reads.iter().enumerate() {
+            if !matches!(range, ReadRange::Part(_))
+                && let Some((start, end)) = lookup_range(range)
+            {
+                let group = metadata.group_of(bucket, key);
+                let (positions, group_reads) = reads_by_group.entry(group).or_default();
+                let end = end.min(start.saturating_add(LOCATED_BYTES_MAX));
+                positions.push(position);
+                group_reads.push((key.clone(), (start, end)));
+            }
+        }
+        let lease = &self.lease();
+        let queries = reads_by_group
+            .into_iter()
+            .map(|(group, (positions, reads))| async move {
+                let query = IndexQuery::Objects { bucket, reads };
+                (group, positions, lease.query(group, query).await)
+            });
+        let lookup_future = self.counters().lookup.measure(join_all(queries));
+        let responses = trace::with_span("look up", lookup_future).await;
+
+        let mut config = metadata.config();
+        let is_config_stale = responses.iter().any(|(_, _, result)| {
+            matches!(result, Ok((response, _)) if response.config > config.version)
+        });
+        if is_config_stale && !is_planted(Bug::StalePermissions) {
+            let refresh_result = metadata.refresh_config().await;
+            config = refresh_result.map_err(|error| ReadError::Metadata(error.to_string()))?;
+        }
+        let authorization = Authorization {
+            config_version: config.version,
+            bucket: AuthorizedBucket::new(authorizer.check(&config)?, &config),
+        };
+        let mut lookup = BatchLookup::skipped(config, reads.len());
+        if authorization.bucket.id != bucket {
+            // The bucket was recreated.
+            return Ok(lookup);
+        }
+        for (group, positions, result) in responses {
+            let (response, ticket) = match result {
+                Ok(response_and_ticket) => response_and_ticket,
+                Err(error @ MetadataError::Unavailable(_)) => {
+                    // Single lookups would only wait for the same group again.
+                    for position in positions {
+                        let error = ReadError::Metadata(error.to_string());
+                        lookup.objects[position] = Some(Err(error));
+                    }
+                    continue;
+                }
+                Err(_) => continue,
+            };
+            let IndexResponse::Objects(views) = response.response else {
+                return Err(super::unexpected_response());
+            };
+            for (position, view) in positions.into_iter().zip(views) {
+                let (key, range) = reads[position];
+                // A split may have moved the key since it was assigned to this query.
+                if metadata.group_of(bucket, key) == group {
+                    let (read, found) = ((key, None, range), (view, ticket.clone()));
+                    let result = self.open_view(authorizer, &authorization, read, found);
+                    lookup.objects[position] = Some(result.map(OpenObject::boxed));
+                }
+            }
+        }
+        Ok(lookup)
+    }
+
+    /// Implements [`tenfour_ops::Backend::prefetch`]. The data is parked in each reader, so other
+    /// requests can reclaim its memory.
+    pub(crate) async fn prefetch(
+        &self,
+        bodies: Vec<&mut Box<dyn BodyStream>>,
+    ) -> Vec<Result<(), ReadError>> {
+        let mut results = vec![Ok(()); bodies.len()];
+        let mut readers: Vec<(usize, &mut ObjectReader)> = Vec::new();
+        for (position, body) in bodies.into_iter().enumerate() {
+            if let Some(reader) = body
+                .as_any()
+                .and_then(<dyn std::any::Any>::downcast_mut::<ObjectReader>)
+                && reader.needs_fetch()
+            {
+                readers.push((position, reader));
+            }
+        }
+        if self.metadata().level() >= BATCHED_READS_LEVEL {
+            self.fetch_together(&mut readers).await;
+        }
+        let mut single_reads = Vec::new();
+        for (position, reader) in readers {
+            if reader.needs_fetch() {
+                single_reads.push(Box::pin(async move {
+                    let result = reader.advance().await.map(drop);
+                    reader.park();
+                    (position, result)
+                }));
+            }
+        }
+        let mut single_reads =
+            futures::stream::iter(single_reads).buffer_unordered(SINGLE_READS_MAX);
+        while let Some((position, result)) = single_reads.next().await {
+            results[position] = result;
+        }
+        results
+    }
+
+    async fn fetch_together(&self, readers: &mut [(usize, &mut ObjectReader)]) {
+        let (mut steps, mut ranges) = (Vec::new(), Vec::new());
+        for (_, reader) in readers {
+            if let Some((segment, step)) = reader.only_step() {
+                ranges.push((segment.row.clone(), step.stored_range.clone()));
+                steps.push((reader.pages(&segment), step, reader));
+            }
+        }
+        if ranges.is_empty() {
+            return;
+        }
+        let shared = &self.shared;
+        let gather_future = shared.counters.gather.measure(gather_many(shared, &ranges));
+        let results = trace::with_span("read stripes", gather_future).await;
+        let now = Instant::now();
+        for ((pages, step, reader), chunks) in steps.into_iter().zip(results) {
+            let Some(chunks) = chunks else { continue };
+            let stored_range = step.stored_range.clone();
+            shared.cache.offer_pages(pages, stored_range, &chunks);
+            reader.pass(&step);
+            reader.buffer.add(&step, chunks);
+            reader.ready_at = now;
+            reader.park();
+        }
+    }
+}
+
+impl ObjectReader {
+    /// Whether the reader has data to read, and has neither fetched any nor found any in the cache.
+    fn needs_fetch(&self) -> bool {
+        self.position == self.delivered_offset && self.position < self.end
+    }
+
+    /// Returns the step that reads all data, if the read is short and lies within one stripe.
+    fn only_step(&self) -> Option<(Segment, ReadStep)> {
+        let segment = self.segments.front().filter(|segment| {
+            self.end - self.position <= BATCHED_READ_BYTES_MAX
+                && segment.object_offset <= self.position
+                && self.end <= segment.object_offset + u64::from(segment.extent.bytes)
+        })?;
+        let step = self.next_step(segment, self.max_step_bytes);
+        Some((segment.clone(), step))
+    }
+}

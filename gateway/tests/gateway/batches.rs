@@ -1,0 +1,411 @@
+//! `get_many`, `put_many` and `?bundle` against an in-process cluster.
+
+use crate::support::client::TestRequest;
+use crate::support::harness::{Cluster, pattern};
+use crate::support::rdma_front::{RawClient, RdmaTestServer};
+use crate::support::{front, scripts};
+use serde_json::{Value, json};
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tenfour_client::native::{
+    BATCH_ITEMS_MAX, BUFFER_TOO_SMALL, Client, ClientConfig, CustomerKey, Error, GetItem, Headers,
+    Precondition, PutItem, PutOptions, Range, WireEncryption,
+};
+use tenfour_gateway::Gateway;
+use tenfour_metadata_client::api::{ClusterCommand, User};
+use tenfour_node::disk::Faults;
+use tenfour_ops::audit::AuditLog;
+use tenfour_rdma::Provider;
+use tenfour_types::native::batch::ReadItem;
+use tenfour_types::native::{Operation, Request, ToClient, ToGateway};
+
+const ROOT: (&str, &str) = ("root", "secret");
+const READER: (&str, &str) = ("reader", "the-secret-of-the-reader");
+
+struct Fixture {
+    cluster: Cluster,
+    gateway: Gateway,
+    server: RdmaTestServer,
+    http_address: SocketAddr,
+    audit: AuditLog,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        let cluster = Cluster::start(14, 1).await;
+        let gateway = cluster.gateway().await;
+        let audit = AuditLog::default().with_recent_requests();
+        let server = RdmaTestServer::start(gateway.clone(), |config| {
+            config.audit = audit.clone();
+            config.request_counters = gateway.counters().requests.clone();
+        })
+        .await;
+        let (http_address, _) = front::serve(&gateway).await;
+        Self {
+            cluster,
+            gateway,
+            server,
+            http_address,
+            audit,
+        }
+    }
+
+    async fn http_client(&self) -> Client {
+        let mut config = ClientConfig::new(ROOT.0, ROOT.1);
+        config.fallback_http = Some(format!("http://{}", self.http_address));
+        Client::connect(config).await.unwrap()
+    }
+
+    async fn add_reader(&self) {
+        let user = User {
+            access_key: READER.0.to_owned(),
+            secret_key: READER.1.to_owned(),
+            display_name: READER.0.to_owned(),
+            enabled: true,
+            root: false,
+        };
+        self.cluster
+            .run_command(ClusterCommand::PutUser { user })
+            .await;
+    }
+
+    /// Lets everybody read the keys that match `resource` under `condition`.
+    async fn allow_reads(&self, resource: &str, condition: Option<Value>) {
+        let mut statement = json!({
+            "Effect": "Allow",
+            "Principal": "*",
+            "Action": "s3:GetObject",
+            "Resource": format!("arn:aws:s3:::bucket/{resource}"),
+        });
+        if let Some(condition) = condition {
+            statement["Condition"] = condition;
+        }
+        let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
+        let request = TestRequest::new("PUT", "/bucket?policy", ROOT).body(policy);
+        let response = request.send(self.http_address).await;
+        assert!(response.status.is_success(), "{}", response.text());
+    }
+}
+
+fn objects(prefix: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<(String, Vec<u8>)> {
+    let object = |(number, size)| (format!("{prefix}/{number}"), pattern(number as u64, size));
+    sizes.into_iter().enumerate().map(object).collect()
+}
+
+fn put_item(client: &Client, key: &str, bytes: &[u8]) -> PutItem {
+    PutItem::new(key, client.adopt_bytes(bytes.into()).freeze())
+}
+
+async fn store(client: &Client, objects: &[(String, Vec<u8>)], options: &PutOptions) {
+    let items = objects
+        .iter()
+        .map(|(key, bytes)| put_item(client, key, bytes).with_options(options.clone()));
+    for result in client
+        .put_many("bucket", &items.collect::<Vec<_>>())
+        .await
+        .unwrap()
+    {
+        result.unwrap();
+    }
+}
+
+/// Returns the data or error code of each item, and the number of bytes that did not fit.
+async fn read(
+    client: &Client,
+    items: &[GetItem],
+    capacity: usize,
+) -> (Vec<Result<Vec<u8>, String>>, u64) {
+    let buffer = client.buffer(capacity).await.unwrap();
+    let (buffer, result) = client.get_many("bucket", items, buffer).await;
+    let (buffer, got) = (buffer.unwrap(), result.unwrap());
+    let results = got.items.into_iter().map(|result| match result {
+        Ok(item) => Ok(buffer[item.span()].to_vec()),
+        Err(error) => Err(error
+            .code()
+            .map_or_else(|| error.to_string(), str::to_owned)),
+    });
+    (results.collect(), got.missing_bytes)
+}
+
+async fn assert_reads_back(client: &Client, objects: &[(String, Vec<u8>)]) {
+    let items: Vec<_> = objects.iter().map(|(key, _)| GetItem::new(key)).collect();
+    let total_bytes: usize = objects.iter().map(|(_, bytes)| bytes.len()).sum();
+    let (results, _) = read(client, &items, total_bytes.max(1)).await;
+    for ((key, bytes), result) in objects.iter().zip(results) {
+        assert!(result.unwrap() == *bytes, "{key} has other data");
+    }
+}
+
+fn failed(code: &str) -> Result<Vec<u8>, String> {
+    Err(code.to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_transport_gives_each_item_its_own_result() {
+    let fixture = Fixture::start().await;
+    let mut encrypted_config = fixture.server.config(Provider::Shm, ROOT);
+    encrypted_config.encryption = WireEncryption::Always;
+    let clients = [
+        fixture.server.client(Provider::Shm, ROOT).await,
+        fixture.server.client(Provider::Tcp, ROOT).await,
+        Client::connect(encrypted_config).await.unwrap(),
+        fixture.http_client().await,
+    ];
+    for (number, client) in clients.iter().enumerate() {
+        let sizes = [4096, 0, 100_000, 1, 700_000, 256 << 10, 17 << 20, 5000];
+        let objects = objects(&format!("mixed-{number}"), sizes);
+        store(client, &objects, &PutOptions::default()).await;
+        assert_reads_back(client, &objects).await;
+
+        let item = |index: usize| GetItem::new(&objects[index].0);
+        let items = [
+            item(2).with_range(Range::From(10, Some(20))),
+            GetItem::new("missing"),
+            item(4),
+            item(6).with_range(Range::Last(7)),
+            item(0).with_range(Range::From(4096, None)),
+            GetItem::new("k".repeat(2000)),
+            item(0),
+            item(0),
+        ];
+        let expected = vec![
+            Ok(objects[2].1[10..20].to_vec()),
+            failed("NoSuchKey"),
+            failed(BUFFER_TOO_SMALL),
+            Ok(objects[6].1[(17 << 20) - 7..].to_vec()),
+            failed("InvalidRange"),
+            failed("KeyTooLongError"),
+            Ok(objects[0].1.clone()),
+            failed(BUFFER_TOO_SMALL),
+        ];
+        assert_eq!(
+            read(client, &items, 5000).await,
+            (expected, 700_000 + 4096),
+            "client {number}"
+        );
+
+        let if_absent = PutOptions {
+            precondition: Precondition::Absent,
+            ..PutOptions::default()
+        };
+        let new_key = format!("new-{number}");
+        let items = [&objects[0].0, &new_key]
+            .map(|key| put_item(client, key, b"new").with_options(if_absent.clone()));
+        let results = client.put_many("bucket", &items).await.unwrap();
+        assert_eq!(
+            results[0].as_ref().unwrap_err().code(),
+            Some("PreconditionFailed")
+        );
+        assert_reads_back(client, &[objects[0].clone(), (new_key, b"new".to_vec())]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_batch_shares_stripes_and_fetches() {
+    let fixture = Fixture::start().await;
+    let client = fixture.server.client(Provider::Shm, ROOT).await;
+    let objects = objects(&"long-prefix".repeat(80), [1000; BATCH_ITEMS_MAX]);
+    store(&client, &objects, &PutOptions::default()).await;
+    let stripe_count = fixture.cluster.stripes().await.len();
+    assert!(
+        stripe_count <= BATCH_ITEMS_MAX / 8,
+        "{stripe_count} stripes"
+    );
+
+    assert_reads_back(&client, &objects[..256]).await;
+    let fetch_count = fixture
+        .gateway
+        .counters()
+        .batched_fetches
+        .load(Ordering::Relaxed);
+    assert!(
+        (1..=14).contains(&fetch_count),
+        "{fetch_count} requests to 14 nodes"
+    );
+    assert_reads_back(&client, &objects).await;
+
+    let items = vec![GetItem::new("key"); BATCH_ITEMS_MAX + 1];
+    let (buffer, result) = client
+        .get_many("bucket", &items, client.buffer(1).await.unwrap())
+        .await;
+    assert!(buffer.is_some() && matches!(result, Err(Error::Buffer(_))));
+    assert_eq!(read(&client, &[], 1).await, (Vec::new(), 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
+    let mut fixture = Fixture::start().await;
+    let client = fixture.server.client(Provider::Shm, ROOT).await;
+    let objects = objects("faults", (0..120).map(|number| 1000 + number * 900));
+    store(&client, &objects, &PutOptions::default()).await;
+    fixture.cluster.stop_node(0).await;
+    let disks = &fixture.cluster.disks;
+    disks[&1].set_faults(Faults {
+        fail_reads: true,
+        ..Faults::default()
+    });
+    disks[&2].set_faults(Faults {
+        read_delay: Duration::from_secs(4),
+        ..Faults::default()
+    });
+    for name in disks[&3]
+        .file_names()
+        .iter()
+        .filter(|name| name.contains("seg"))
+    {
+        disks[&3].corrupt(name, |bytes| {
+            bytes
+                .iter_mut()
+                .skip(10_000)
+                .step_by(8192)
+                .for_each(|byte| *byte ^= 1);
+        });
+    }
+    assert_reads_back(&client, &objects).await;
+    let counters = fixture.gateway.counters();
+    assert!(counters.batched_fetches.load(Ordering::Relaxed) > 0);
+    assert!(counters.reconstructions.load(Ordering::Relaxed) > 0);
+    disks[&2].set_faults(Faults::default());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_key_is_authorized_and_audited() {
+    let fixture = Fixture::start().await;
+    fixture.add_reader().await;
+    let root = fixture.server.client(Provider::Shm, ROOT).await;
+    let tagged = PutOptions {
+        headers: Headers(vec![("x-amz-tagging".to_owned(), "shared=yes".to_owned())]),
+        ..PutOptions::default()
+    };
+    store(
+        &root,
+        &[("open/a".to_owned(), b"a".to_vec())],
+        &PutOptions::default(),
+    )
+    .await;
+    store(&root, &[("closed/b".to_owned(), b"b".to_vec())], &tagged).await;
+    fixture.allow_reads("open/*", None).await;
+
+    let reader = fixture.server.client(Provider::Shm, READER).await;
+    let mut items = ["open/a", "closed/b", "open/missing", "closed/b"].map(GetItem::new);
+    // The error for this range would reveal the object's size.
+    items[3].range = Range::From(100, None);
+    let denied = || failed("AccessDenied");
+    assert_eq!(
+        read(&reader, &items, 100).await.0,
+        [Ok(b"a".to_vec()), denied(), denied(), denied()]
+    );
+    let audited_reads = || {
+        let lines = fixture.audit.recent_requests(100).unwrap();
+        lines
+            .iter()
+            .rev()
+            .filter(|line| line.contains(READER.0))
+            .cloned()
+            .collect::<Vec<_>>()
+    };
+    crate::support::rdma_front::eventually("the keys are audited", || audited_reads().len() == 4)
+        .await;
+    for (position, (line, item)) in audited_reads().iter().zip(&items).enumerate() {
+        assert!(line.contains(&item.key), "{line}");
+        assert_eq!(line.contains("AccessDenied"), position > 0, "{line}");
+    }
+    let results = reader
+        .put_many("bucket", &[put_item(&reader, "open/a", b"x")])
+        .await
+        .unwrap();
+    assert_eq!(
+        results[0].as_ref().unwrap_err().code(),
+        Some("AccessDenied")
+    );
+
+    let condition = json!({ "StringEquals": { "s3:ExistingObjectTag/shared": "yes" } });
+    fixture.allow_reads("*", Some(condition)).await;
+    let expected = [
+        denied(),
+        Ok(b"b".to_vec()),
+        denied(),
+        failed("InvalidRange"),
+    ];
+    assert_eq!(read(&reader, &items, 100).await.0, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn customer_key_applies_to_every_item() {
+    let fixture = Fixture::start().await;
+    let mut config = fixture.server.config(Provider::Tcp, ROOT);
+    config.customer_key = Some(CustomerKey([7; 32]));
+    let client = Client::connect(config).await.unwrap();
+    let objects = objects("secret", [10, 70_000, 300_000]);
+    store(&client, &objects, &PutOptions::default()).await;
+    assert_reads_back(&client, &objects).await;
+    let keyless_client = fixture.server.client(Provider::Shm, ROOT).await;
+    let (results, _) = read(&keyless_client, &[GetItem::new("secret/0")], 100).await;
+    assert!(results[0].is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_rejects_batches_that_break_the_limits() {
+    let model = crate::native_front::model_with_bucket().await;
+    let server = RdmaTestServer::start(model, |config| {
+        config.idle_timeout = Duration::from_millis(300);
+    })
+    .await;
+    let mut client = RawClient::log_in(&server.tcp, crate::native_front::ALICE)
+        .await
+        .unwrap();
+    for (id, count, sent_count, code) in [
+        (1, u32::MAX, 1, "InvalidArgument"),
+        (2, 1, 2, "InvalidArgument"),
+        (3, 2, 1, "RequestTimeout"),
+    ] {
+        let request = Request {
+            bucket: "photos".to_owned(),
+            key: String::new(),
+            expected_owner: None,
+            operation: Operation::GetMany {
+                count,
+                destination: None,
+            },
+        };
+        client.send_request(id, request).await;
+        let items = vec![
+            ReadItem {
+                key: "key".to_owned(),
+                range: Range::All
+            };
+            sent_count
+        ];
+        client.send(&ToGateway::ReadItems { id, items }).await;
+        let reply = client.receive().await;
+        assert!(
+            matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == code),
+            "{reply:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bundles_are_read_by_tar_libraries() {
+    if !scripts::python_has_modules("boto3") {
+        return;
+    }
+    let fixture = Fixture::start().await;
+    fixture.add_reader().await;
+    fixture.allow_reads("open/*", None).await;
+    let endpoint = format!("http://{}", fixture.http_address);
+    scripts::run(
+        "s3_bundle.py",
+        &[&endpoint, ROOT.0, ROOT.1, READER.0, READER.1],
+    )
+    .await;
+    assert!(
+        fixture
+            .gateway
+            .counters()
+            .batched_fetches
+            .load(Ordering::Relaxed)
+            > 0
+    );
+}

@@ -1,0 +1,147 @@
+//! Serves `FetchMany`: the ranges are queued on their disks together, and the reader threads copy
+//! them into one buffer. The session's task is woken once, and posts one WRITE and one message.
+//!
+//! Nothing here waits for memory. The gateway reads a rejected range with a single fetch, which does.
+
+use super::{FETCHES_MAX, Session, SessionError};
+use crate::service::responses::{PendingResponse, StorageResponse};
+use crate::store::{FetchCallback, FetchRange, FetchedBlocks, ShardKey, fetch_buffer_bytes};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tenfour_rdma::{Buffer, Remote};
+use tenfour_types::Wire as _;
+use tenfour_types::shard_service::{
+    BlockRange, FETCH_MANY_BYTES_MAX, FETCH_MANY_RANGES_MAX, FromNode, ShardError, ShardTable,
+};
+
+/// A request whose reads are in progress.
+struct PendingBatch {
+    request_id: u32,
+    destination: Remote,
+    memory: Buffer,
+    results: Vec<Result<ShardTable, ShardError>>,
+    remaining_count: usize,
+    response: PendingResponse,
+}
+
+/// Records the result of the range at `position`, whose data belongs at `offset` of the batch's
+/// memory. The last result completes the batch.
+fn complete_range(
+    pending_batch: &Mutex<Option<PendingBatch>>,
+    (position, offset): (usize, usize),
+    result: Result<FetchedBlocks<Buffer>, ShardError>,
+) {
+    let mut pending_batch = pending_batch.lock();
+    let Some(batch) = pending_batch.as_mut() else {
+        return;
+    };
+    let result = result.and_then(|fetched| {
+        let blocks = fetched.memory.get(fetched.range).ok_or(ShardError::Disk)?;
+        let destination = batch.memory.get_mut(offset..offset + blocks.len());
+        destination.ok_or(ShardError::Disk)?.copy_from_slice(blocks);
+        Ok(fetched.table)
+    });
+    if let Some(entry) = batch.results.get_mut(position) {
+        *entry = result;
+    }
+    batch.remaining_count -= 1;
+    if let Some(batch) = pending_batch.take_if(|batch| batch.remaining_count == 0) {
+        batch.response.send(StorageResponse::FetchedMany {
+            request_id: batch.request_id,
+            destination: batch.destination,
+            memory: batch.memory,
+            results: batch.results,
+        });
+    }
+}
+
+impl Session {
+    pub(super) async fn fetch_many(
+        &mut self,
+        request_id: u32,
+        ranges: &[BlockRange],
+        destination: Remote,
+    ) -> Result<(), SessionError> {
+        let total_bytes: usize = ranges.iter().map(|range| range.bytes as usize).sum();
+        if ranges.len() > FETCH_MANY_RANGES_MAX
+            || !(1..=FETCH_MANY_BYTES_MAX).contains(&total_bytes)
+            || total_bytes != destination.bytes as usize
+        {
+            return Err(SessionError::Protocol(
+                "a batched fetch exceeds the limits, or does not match its destination",
+            ));
+        }
+        let results = vec![Err(ShardError::Overloaded); ranges.len()];
+        let has_capacity = self.waiting_fetches.is_empty()
+            && self.fetches_in_flight.load(Ordering::Relaxed) < FETCHES_MAX;
+        let Some(memory) = has_capacity
+            .then(|| self.pool.try_lease(total_bytes))
+            .flatten()
+        else {
+            let request = request_id;
+            return self.send(&FromNode::FetchedMany { request, results }).await;
+        };
+        self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
+        let batch = Arc::new(Mutex::new(Some(PendingBatch {
+            request_id,
+            destination,
+            memory,
+            results,
+            remaining_count: ranges.len(),
+            response: self.new_pending_response(),
+        })));
+        let (mut fetches_by_disk, mut offset) = (BTreeMap::new(), 0);
+        for (position, range) in ranges.iter().enumerate() {
+            let location = (position, offset);
+            offset += range.bytes as usize;
+            let store = self.node_state.disk_for_reading(&range.shard);
+            let store_and_memory = store.and_then(|store| {
+                let memory = self
+                    .pool
+                    .try_lease(fetch_buffer_bytes(range.bytes as usize));
+                Ok((store, memory.ok_or(ShardError::Overloaded)?))
+            });
+            let (store, memory) = match store_and_memory {
+                Ok(store_and_memory) => store_and_memory,
+                Err(error) => {
+                    complete_range(&batch, location, Err(error));
+                    continue;
+                }
+            };
+            let fetch_range = FetchRange {
+                key: ShardKey::from(&range.shard),
+                offset: range.offset,
+                bytes: range.bytes,
+            };
+            let batch = batch.clone();
+            let on_done: FetchCallback<Buffer> = Box::new(move |result| {
+                complete_range(&batch, location, result.map_err(|(_, error)| error));
+            });
+            let (_, fetches) = fetches_by_disk
+                .entry(range.shard.disk)
+                .or_insert_with(|| (store, Vec::new()));
+            fetches.push((fetch_range, memory, on_done));
+        }
+        for (store, fetches) in fetches_by_disk.into_values() {
+            store.fetch_many(fetches);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn on_fetched_many(
+        &mut self,
+        request: u32,
+        destination: Remote,
+        memory: Buffer,
+        results: Vec<Result<ShardTable, ShardError>>,
+    ) -> Result<(), SessionError> {
+        self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
+        let message = FromNode::FetchedMany { request, results }.to_bytes();
+        self.connection
+            .post_write_then_send(memory.freeze(), destination, message.into())
+            .await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,114 @@
+//! Batches in the native protocol: [`Operation::GetMany`](super::Operation::GetMany) and
+//! [`Operation::PutMany`](super::Operation::PutMany).
+//!
+//! The request states the number of items. The items follow in further messages, and their results
+//! precede the reply, both in order.
+//!
+//! A gateway closes the connection on a message that it does not know. A client therefore first
+//! sends a HEAD of [`PROBE_RESOURCE`], which an older gateway rejects with `InvalidBucketName`.
+
+use super::{Content, FRAME_BODY_BYTES_MAX, Precondition, Range, Refusal, Response};
+use crate::Headers;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of items in a batch.
+pub const BATCH_ITEMS_MAX: usize = 1024;
+/// Maximum number of messages that carry the items of one request.
+pub const ITEM_MESSAGES_MAX: usize = 128;
+/// Maximum encoded size of the items or results in one message, bytes.
+pub const ITEM_BYTES_PER_MESSAGE_MAX: usize = FRAME_BODY_BYTES_MAX - 32;
+/// Maximum total size of the objects of one `PutMany` request, bytes.
+pub const PUT_MANY_BYTES_MAX: usize = 1 << 20;
+/// The bucket field of the request that asks whether a gateway supports batches.
+pub const PROBE_RESOURCE: &str = "?batches";
+/// The error code of an item that does not fit in the rest of the client's buffer.
+pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
+
+/// An item of a `GetMany` request.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReadItem {
+    pub key: String,
+    pub range: Range,
+}
+
+/// An item of a `PutMany` request.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WriteItem {
+    pub key: String,
+    pub headers: Headers,
+    pub precondition: Precondition,
+    /// The transfer mode is `Inline`: the client writes all bodies, concatenated, into one grant.
+    pub content: Content,
+}
+
+/// The result of one item.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ItemResult {
+    /// Position of a read's data in the client's memory. With [`BUFFER_TOO_SMALL`], the number of
+    /// bytes that the item needs instead. Otherwise 0.
+    pub offset_or_size: u64,
+    /// What a single GET or PUT would have returned.
+    pub result: Result<Response, Refusal>,
+}
+
+/// Returns the message of a [`BUFFER_TOO_SMALL`] error.
+pub fn buffer_too_small_message(needed_bytes: u64) -> String {
+    format!(
+        "The item has {needed_bytes} bytes, which do not fit in the rest of the buffer. Pass a \
+         larger buffer, or request fewer items."
+    )
+}
+
+/// Returns the size of an item or result in a message.
+pub fn encoded_bytes(item: &impl Serialize) -> usize {
+    postcard::serialize_with_flavor(item, postcard::ser_flavors::Size::default())
+        .unwrap_or(usize::MAX)
+}
+
+/// Splits items or results into runs that each fit in one message.
+pub fn split_into_messages<T: Serialize>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
+    let (mut messages, mut message_bytes) = (Vec::<Vec<T>>::new(), 0_usize);
+    for item in items {
+        let item_bytes = encoded_bytes(&item);
+        message_bytes = message_bytes.saturating_add(item_bytes);
+        match messages.last_mut() {
+            Some(message) if message_bytes <= ITEM_BYTES_PER_MESSAGE_MAX => message.push(item),
+            _ => {
+                messages.push(vec![item]);
+                message_bytes = item_bytes;
+            }
+        }
+    }
+    messages
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::KEY_BYTES_MAX;
+    use crate::native::ToGateway;
+    use crate::{BucketName, Wire as _};
+
+    #[test]
+    fn largest_batch_fits_in_the_allowed_messages() {
+        let item = ReadItem {
+            key: "k".repeat(KEY_BYTES_MAX),
+            range: Range::From(u64::MAX - 1, Some(u64::MAX)),
+        };
+        let messages = split_into_messages(vec![item; BATCH_ITEMS_MAX]);
+        assert!(messages.len() <= ITEM_MESSAGES_MAX);
+        assert_eq!(messages.concat().len(), BATCH_ITEMS_MAX);
+        for items in messages {
+            let message = ToGateway::ReadItems {
+                id: u32::MAX,
+                items,
+            };
+            assert!(message.to_bytes().len() <= FRAME_BODY_BYTES_MAX);
+        }
+    }
+
+    #[test]
+    fn probe_is_not_a_valid_bucket_name() {
+        assert!(BucketName::new(PROBE_RESOURCE).is_err());
+    }
+}
