@@ -65,6 +65,14 @@ pub(super) trait LoadClient: Send + 'static {
     fn put(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
     /// Reads an object and verifies every byte.
     fn get(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
+    /// Stores, or reads and verifies, several objects with one call.
+    fn batch(
+        &mut self,
+        _: Operation,
+        _: &[(String, Pattern)],
+    ) -> impl Future<Output = Result<()>> + Send {
+        std::future::ready(Err(anyhow::anyhow!("this client does not send batches")))
+    }
 }
 
 impl LoadClient for S3 {
@@ -88,6 +96,8 @@ pub(super) struct ObjectSet {
     prefix: String,
     size: u64,
     key_count: u64,
+    /// Number of objects per operation, if the operations are batches.
+    batch_size: Option<usize>,
     /// Number of PUTs sent, which selects the next key. GETs have their own counter, so that
     /// interleaved GETs do not make PUTs skip keys.
     put_count: Arc<AtomicU64>,
@@ -103,6 +113,7 @@ impl ObjectSet {
             prefix,
             size: size.0,
             key_count,
+            batch_size: None,
             put_count: Arc::default(),
             get_count: Arc::default(),
             stored_count: Arc::default(),
@@ -117,32 +128,52 @@ impl ObjectSet {
         }
     }
 
+    /// Returns the same objects, for a load whose operations are batches.
+    pub(super) fn in_batches(&self, batch_size: usize) -> Self {
+        Self {
+            batch_size: Some(batch_size),
+            ..self.clone()
+        }
+    }
+
     /// Sends one request and returns its latency.
     async fn timed_request<W: LoadClient>(
         &self,
         client: &mut W,
         operation: Operation,
     ) -> Result<Duration> {
+        let object = |number| (self.key(number), Pattern::new(number, self.size));
+        if let Some(batch_size) = self.batch_size {
+            let numbers = (0..batch_size).map(|_| self.next_number(operation));
+            let objects: Vec<_> = numbers.map(object).collect();
+            let start_time = Instant::now();
+            client.batch(operation, &objects).await?;
+            return Ok(start_time.elapsed());
+        }
+        let key_number = self.next_number(operation);
+        let (key, content) = object(key_number);
+        if operation == Operation::Put {
+            client.prepare(content).await?;
+        }
+        let start_time = Instant::now();
         match operation {
             Operation::Put => {
-                let key_number = self.put_count.fetch_add(1, Ordering::Relaxed) % self.key_count;
-                let content = Pattern::new(key_number, self.size);
-                client.prepare(content).await?;
-                let start_time = Instant::now();
-                client.put(&self.key(key_number), content).await?;
+                client.put(&key, content).await?;
                 self.stored_count
                     .fetch_max(key_number + 1, Ordering::Relaxed);
-                Ok(start_time.elapsed())
             }
+            Operation::Get => client.get(&key, content).await?,
+        }
+        Ok(start_time.elapsed())
+    }
+
+    fn next_number(&self, operation: Operation) -> u64 {
+        match operation {
+            Operation::Put => self.put_count.fetch_add(1, Ordering::Relaxed) % self.key_count,
             Operation::Get => {
                 let stored_count = self.stored_count.load(Ordering::Relaxed).max(1);
                 let position = self.get_count.fetch_add(1, Ordering::Relaxed) % stored_count;
-                let key_number = position * SHUFFLE_PRIME % stored_count;
-                let start_time = Instant::now();
-                client
-                    .get(&self.key(key_number), Pattern::new(key_number, self.size))
-                    .await?;
-                Ok(start_time.elapsed())
+                position * SHUFFLE_PRIME % stored_count
             }
         }
     }

@@ -5,12 +5,12 @@
 //! training job. A GET reads into the worker's buffer, and then verifies the data.
 
 use super::gateway::BenchGateway;
-use super::load::LoadClient;
+use super::load::{LoadClient, Operation};
 use anyhow::{Context, Result, bail};
 use bytes::{Bytes, BytesMut};
 use tenfour_client::native::{
-    Buffer, Client, ClientConfig, CompleteOptions, GetOptions, Headers, NamedPart, PutOptions,
-    Range, WireEncryption, parse_etag,
+    Buffer, Client, ClientConfig, CompleteOptions, GetItem, GetOptions, Headers, NamedPart,
+    PutItem, PutOptions, Range, WireEncryption, parse_etag,
 };
 use tenfour_client::{Pattern, S3, next_frame};
 use tenfour_rdma::Endpoint;
@@ -201,6 +201,20 @@ impl LoadClient for Worker {
         }
         Ok(())
     }
+
+    async fn batch(&mut self, operation: Operation, objects: &[(String, Pattern)]) -> Result<()> {
+        let Self::Native(native) = self else {
+            bail!("batches need the native protocol");
+        };
+        let total_bytes: u64 = objects.iter().map(|(_, content)| content.len()).sum();
+        let buffer = native
+            .lease(usize::try_from(total_bytes)?, usize::MAX)
+            .await?;
+        match operation {
+            Operation::Put => native.put_many(objects, buffer).await,
+            Operation::Get => native.get_many(objects, buffer).await,
+        }
+    }
 }
 
 pub(super) struct HttpWorker {
@@ -255,6 +269,42 @@ pub(super) struct NativeWorker {
 }
 
 impl NativeWorker {
+    async fn put_many(&mut self, objects: &[(String, Pattern)], mut buffer: Buffer) -> Result<()> {
+        let (mut spans, mut offset) = (Vec::new(), 0);
+        for (_, content) in objects {
+            let span = offset..offset + usize::try_from(content.len())?;
+            content.copy_to(&mut buffer[span.clone()]);
+            offset = span.end;
+            spans.push(span);
+        }
+        let bodies = buffer.freeze();
+        let items = objects.iter().zip(spans);
+        let items =
+            items.filter_map(|((key, _), span)| Some(PutItem::new(key, bodies.slice(span)?)));
+        let items: Vec<PutItem> = items.collect();
+        let results = self.client.put_many(&self.bucket, &items).await?;
+        drop(items);
+        self.buffer = bodies.try_unfreeze().ok();
+        for ((key, _), result) in objects.iter().zip(results) {
+            result.with_context(|| key.clone())?;
+        }
+        Ok(())
+    }
+
+    async fn get_many(&mut self, objects: &[(String, Pattern)], buffer: Buffer) -> Result<()> {
+        let items: Vec<GetItem> = objects.iter().map(|(key, _)| GetItem::new(key)).collect();
+        let (buffer, result) = self.client.get_many(&self.bucket, &items, buffer).await;
+        self.buffer = buffer;
+        let data = self.buffer.as_deref().unwrap_or_default();
+        for ((key, content), result) in objects.iter().zip(result?.items) {
+            let item = result.with_context(|| key.clone())?;
+            if item.bytes as u64 != content.len() || !content.matches(0, &data[item.span()]) {
+                bail!("{key}: the data received does not match the data stored");
+            }
+        }
+        Ok(())
+    }
+
     /// Returns a registered buffer of exactly `bytes` bytes.
     async fn ensure_buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
         let bytes = usize::try_from(bytes)?;

@@ -9,6 +9,7 @@
 //! GET ends when the data is in memory and fully verified. Servers and clients are event-driven;
 //! nothing busy-polls.
 
+mod batches;
 mod open;
 mod report;
 
@@ -66,6 +67,10 @@ pub struct RdmaArguments {
     /// one-sided, over HTTP, and by memcpy. --sizes are the lengths of the ranges.
     #[arg(long, value_name = "SIZE", conflicts_with = "set")]
     open: Option<ByteSize>,
+    /// Objects per batch. Sizes of up to 256KiB are also measured in batches, and compared with single
+    /// requests at the highest concurrency; 0 skips that.
+    #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u16).range(..=1024))]
+    batch: u16,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -118,7 +123,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         gateway: &gateway,
         transports: &transports,
     };
-    let mut rows = Vec::new();
+    let (mut rows, mut batch_rows) = (Vec::new(), Vec::new());
     for size in &arguments.sizes {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
@@ -139,13 +144,25 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
                 );
                 eprintln!("{} {size} ×{concurrency}: done", operation.name());
             }
+            if arguments
+                .concurrency
+                .iter()
+                .all(|other| *other <= concurrency)
+            {
+                batch_rows.extend(batches::measure(&bench, operations, *size, &objects).await?);
+            }
         }
     }
     report::print(&rows, &gateway.processes);
+    let comparisons = batches::compare(&batch_rows, &rows, arguments.batch);
+    batches::print(&comparisons);
     if let Some(path) = &arguments.json {
-        std::fs::write(path, serde_json::to_vec_pretty(&report::to_json(&rows))?)
+        let mut document = report::to_json(&rows);
+        document["batches"] = serde_json::to_value(&comparisons)?;
+        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
+    rows.extend(batch_rows);
     let failure_count: u64 = rows.iter().map(|row| row.measurement.failures).sum();
     match rows
         .iter()
@@ -173,6 +190,9 @@ async fn connect_transports(
         .unwrap_or(1)
         .max(1);
     let max_size = arguments.sizes.iter().max().copied().unwrap_or_default();
+    let buffer_bytes = max_size
+        .as_usize()
+        .max(batches::buffer_bytes(arguments).div_ceil(max_concurrency));
     for endpoint in &gateway.rdma_endpoints {
         let initial_transport_count = transports.len();
         // A gateway may support only one encryption mode: older versions cannot encrypt, and some
@@ -187,7 +207,7 @@ async fn connect_transports(
             match Transport::connect_native(
                 gateway,
                 endpoint,
-                (max_concurrency, max_size.as_usize()),
+                (max_concurrency, buffer_bytes),
                 *encryption,
             )
             .await

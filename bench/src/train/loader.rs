@@ -4,7 +4,7 @@
 //! simulates the GPU: each batch takes the configured step time, and the GPU can accept the next
 //! batch while it computes the current one.
 
-use super::read::ObjectCursor;
+use super::read::{ObjectCursor, read_images};
 use super::set::{DataSet, Object};
 use super::tally::RequestStats;
 use crate::transport::Worker;
@@ -30,6 +30,8 @@ pub(super) struct TrainingPlan {
     pub(super) batch_size: usize,
     /// GPU time per batch.
     pub(super) step_time: Duration,
+    /// Whether a worker reads each batch of images with one call.
+    pub(super) uses_get_many: bool,
 }
 
 impl TrainingPlan {
@@ -102,6 +104,7 @@ pub(super) async fn train(
             data_set.clone(),
             worker,
             objects,
+            plan,
             BatchBuilder {
                 sender,
                 batch_size: plan.batch_size as u64,
@@ -144,9 +147,19 @@ async fn run_worker(
     data_set: Arc<DataSet>,
     mut worker: Worker,
     objects: Vec<Object>,
+    plan: TrainingPlan,
     mut batch_builder: BatchBuilder,
 ) -> Result<RequestStats> {
     let mut stats = RequestStats::new()?;
+    if plan.uses_get_many {
+        for images in objects.chunks(plan.batch_size) {
+            let result = read_images(&data_set, images, &mut worker, &mut stats).await;
+            batch_builder
+                .send(result.map(|()| images.len() as u64))
+                .await;
+        }
+        return Ok(stats);
+    }
     for object in objects {
         let mut cursor = ObjectCursor::new(&data_set, object);
         loop {
@@ -252,6 +265,7 @@ mod tests {
             epochs: 2,
             batch_size: 4,
             step_time: Duration::ZERO,
+            uses_get_many: false,
         };
         let assignments = plan.assign_shuffled_images(&data_set, 3);
         assert_eq!(

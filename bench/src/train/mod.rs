@@ -1,7 +1,8 @@
 //! `tenfour bench train`: simulates ML training workloads against any S3 endpoint, and over RDMA.
 //!
 //! There are four workloads:
-//! - an epoch over images stored as small objects, in shuffled order;
+//! - an epoch over images stored as small objects, in shuffled order, with one GET per image and,
+//!   over RDMA, with one `get_many` per batch;
 //! - an epoch over the same images in tar archives;
 //! - a multi-rank checkpoint, saved and read back;
 //! - several tenants that do all of the above concurrently.
@@ -35,6 +36,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tally::RequestStats;
+use tenfour_client::native::BATCH_ITEMS_MAX;
 use tenfour_rdma::Endpoint;
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::WireEncryption;
@@ -43,6 +45,8 @@ use tenfour_types::WireEncryption;
 const PART_SIZE_MIN: ByteSize = ByteSize::mib(5);
 /// Maximum average image size. Each worker holds one image in memory.
 const IMAGE_SIZE_MAX: ByteSize = ByteSize::mib(64);
+/// Maximum size of a batch that is read with one call.
+const BATCH_SIZE_MAX: ByteSize = ByteSize::mib(128);
 
 /// Options of `tenfour bench train`.
 #[derive(clap::Args, Clone, Debug)]
@@ -97,6 +101,7 @@ pub struct TrainArguments {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Workload {
     Images,
+    Batches,
     Shards,
     Save,
     Resume,
@@ -104,8 +109,9 @@ enum Workload {
 }
 
 impl Workload {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Images,
+        Self::Batches,
         Self::Shards,
         Self::Save,
         Self::Resume,
@@ -115,6 +121,7 @@ impl Workload {
     fn name(self) -> &'static str {
         match self {
             Self::Images => "images",
+            Self::Batches => "batches",
             Self::Shards => "shards",
             Self::Save => "save",
             Self::Resume => "resume",
@@ -148,9 +155,16 @@ impl TrainArguments {
     fn is_enabled(&self, workload: Workload) -> bool {
         match workload {
             Workload::Images | Workload::Shards => true,
+            Workload::Batches => self.batch_buffer_size().is_some(),
             Workload::Save | Workload::Resume => self.ranks > 0,
             Workload::Tenants => self.tenants > 0,
         }
+    }
+
+    /// Size of a worker's buffer for `get_many`, or `None` if a batch is too large for one call.
+    fn batch_buffer_size(&self) -> Option<ByteSize> {
+        let size = ByteSize(u64::from(self.batch) * self.image_size.0 * 3 / 2);
+        (self.batch as usize <= BATCH_ITEMS_MAX && size <= BATCH_SIZE_MAX).then_some(size)
     }
 
     /// Maximum buffer size of a worker.
@@ -158,6 +172,7 @@ impl TrainArguments {
         self.part
             .min(self.checkpoint)
             .max(ByteSize(read::RANGE_BYTES))
+            .max(self.batch_buffer_size().unwrap_or_default())
             .max(ByteSize(self.image_size.0 * 2))
     }
 }
@@ -189,6 +204,9 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         .filter(|workload| arguments.is_enabled(*workload))
     {
         for (route, transport) in &routes {
+            if workload == Workload::Batches && route.is_none() {
+                continue;
+            }
             let row = bench.measure(workload, route, transport).await;
             let address = route
                 .as_ref()
@@ -268,7 +286,9 @@ impl Bench<'_> {
         transport: &Transport,
     ) -> Result<Row> {
         match workload {
-            Workload::Images | Workload::Shards => self.measure_epochs(workload, transport).await,
+            Workload::Images | Workload::Batches | Workload::Shards => {
+                self.measure_epochs(workload, transport).await
+            }
             Workload::Save => {
                 self.measure_checkpoint(workload, Direction::Save, transport)
                     .await
@@ -292,10 +312,13 @@ impl Bench<'_> {
             epochs,
             batch_size,
             step_time,
+            uses_get_many: workload == Workload::Batches,
         };
         let worker_count = usize::from(arguments.workers);
         let assignments = match workload {
-            Workload::Images => plan.assign_shuffled_images(&self.data_set, worker_count),
+            Workload::Images | Workload::Batches => {
+                plan.assign_shuffled_images(&self.data_set, worker_count)
+            }
             _ => plan.assign_shards_in_order(&self.data_set, worker_count),
         };
         let workers = transport
@@ -318,7 +341,7 @@ impl Bench<'_> {
             latency: training_result.stats,
             cost,
             gpu_idle_time: (step_time > Duration::ZERO).then_some(training_result.gpu_idle_time),
-            cache_hits: hits.filter(|_| workload == Workload::Images),
+            cache_hits: hits.filter(|_| workload != Workload::Shards),
             tenant_stats: Vec::new(),
         })
     }

@@ -4,12 +4,30 @@
 use super::set::{DataSet, Object};
 use super::shard::ShardVerifier;
 use super::tally::RequestStats;
+use crate::load::{LoadClient as _, Operation};
 use crate::transport::Worker;
 use anyhow::{Context, Result, ensure};
 use std::time::Instant;
 
 /// Size of each range request for a shard.
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
+
+/// Reads and verifies images with one call.
+pub(super) async fn read_images(
+    data_set: &DataSet,
+    images: &[Object],
+    worker: &mut Worker,
+    stats: &mut RequestStats,
+) -> Result<()> {
+    let objects = images.iter().filter_map(|image| match *image {
+        Object::Image(number) => Some((data_set.key(*image), data_set.image_content(number))),
+        Object::Shard(_) => None,
+    });
+    let (objects, started): (Vec<_>, _) = (objects.collect(), Instant::now());
+    worker.batch(Operation::Get, &objects).await?;
+    let bytes = objects.iter().map(|(_, content)| content.len()).sum();
+    stats.record(started.elapsed(), bytes)
+}
 
 /// The read position in an object of the data set.
 pub(super) struct ObjectCursor<'a> {

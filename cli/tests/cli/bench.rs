@@ -100,6 +100,12 @@ fn rdma_bench_compares_with_http() {
     let results = read_results(&json_path);
     let rows = results["rows"].as_array().expect("rows");
     for operation in ["PUT", "GET"] {
+        let mut batches = results["batches"].as_array().expect("batches").iter();
+        let batch = batches.find(|row| row["operation"] == operation && row["over"] == "shm");
+        assert!(
+            batch.is_some_and(|row| row["ratio"].as_f64() > Some(0.0)),
+            "{stdout}"
+        );
         for object_bytes in [4 << 10, 1 << 20] {
             for transport in ["http", "shm", "tcp"] {
                 let row = rows.iter().find(|row| {
@@ -341,6 +347,13 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
             rows.find(|row| row["load"] == workload && row["over"] == transport)
                 .expect("the results should have a row for this workload and transport")
         };
+        if transport == "shm" {
+            let batches_row = find_row("batches");
+            assert_eq!(
+                (&batches_row["operations"], &batches_row["requests"]),
+                (&300.into(), &19.into())
+            );
+        }
         let (images_row, shards_row) = (find_row("images"), find_row("shards"));
         assert_eq!(
             (&images_row["operations"], &images_row["requests"]),

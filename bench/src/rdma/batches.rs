@@ -1,0 +1,178 @@
+//! Measures `get_many` and `put_many`, and compares the servers' CPU time per object with that of
+//! single native requests.
+
+use super::{Bench, RdmaArguments, Row};
+use crate::load::{ObjectSet, Operation};
+use anyhow::Result;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use tenfour_daemon::table;
+use tenfour_report::units::ByteSize;
+
+const OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
+const BATCHES_IN_FLIGHT: usize = 2;
+/// The aims hold for this many objects per batch, compared with this many single GETs in flight.
+const AIM_CONDITIONS: (u16, usize) = (256, 16);
+/// Object size, and the highest acceptable ratio of server CPU time.
+const AIMS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
+
+/// Returns the registered memory that all batches in flight need.
+pub(super) fn buffer_bytes(arguments: &RdmaArguments) -> usize {
+    let sizes = arguments
+        .sizes
+        .iter()
+        .filter(|size| **size <= OBJECT_SIZE_MAX);
+    let max_bytes = sizes.max().map_or(0, |size| size.as_usize());
+    BATCHES_IN_FLIGHT * usize::from(arguments.batch) * max_bytes
+}
+
+/// Returns rows whose operations are whole batches. GETs read the objects that single GETs have read.
+pub(super) async fn measure(
+    bench: &Bench<'_>,
+    operations: &[Operation],
+    size: ByteSize,
+    objects: &ObjectSet,
+) -> Result<Vec<Row>> {
+    let (batch_size, mut rows) = (usize::from(bench.arguments.batch), Vec::new());
+    if batch_size == 0 || size > OBJECT_SIZE_MAX {
+        return Ok(rows);
+    }
+    // The first transport is HTTP.
+    let native_bench = Bench {
+        transports: &bench.transports[1..],
+        ..*bench
+    };
+    for &operation in operations.iter().rev() {
+        let objects = match operation {
+            Operation::Get => objects.in_batches(batch_size),
+            Operation::Put => {
+                ObjectSet::new(format!("bench/rdma/{size}-batched"), size).in_batches(batch_size)
+            }
+        };
+        rows.extend(
+            native_bench
+                .measure(operation, size, BATCHES_IN_FLIGHT, &objects)
+                .await?,
+        );
+        eprintln!("{} {size} in batches: done", operation.name());
+    }
+    Ok(rows)
+}
+
+/// All rates and CPU times are per object.
+#[derive(Serialize)]
+pub(super) struct Comparison {
+    operation: &'static str,
+    object_bytes: u64,
+    over: String,
+    batch: u16,
+    failures: u64,
+    objects_per_second: f64,
+    batch_p50_us: f64,
+    cached_percent: Option<f64>,
+    client_cpu_us: f64,
+    server_cpu_us: f64,
+    server_cpu_us_by_role: BTreeMap<String, f64>,
+    single_concurrency: usize,
+    single_server_cpu_us: f64,
+    /// `None` if the servers' CPU time is not measured.
+    ratio: Option<f64>,
+    aim: Option<f64>,
+}
+
+pub(super) fn compare(batch_rows: &[Row], single_rows: &[Row], batch: u16) -> Vec<Comparison> {
+    let per_object = |per_batch: f64| per_batch / f64::from(batch);
+    let server_cpu_us = |row: &Row| row.us_per_op(row.measurement.cpu_seconds());
+    let compare_row = |row: &Row| {
+        let candidates = single_rows.iter().filter(|single| {
+            (single.operation, single.size, &single.transport)
+                == (row.operation, row.size, &row.transport)
+        });
+        let single = candidates.max_by_key(|single| single.concurrency)?;
+        let has_aim =
+            row.operation == Operation::Get && (batch, single.concurrency) == AIM_CONDITIONS;
+        let aim = AIMS
+            .iter()
+            .find(|(bytes, _)| has_aim && *bytes == row.size.0);
+        let roles = row.measurement.server_cpu_by_role.keys();
+        let (batch_us, single_us) = (per_object(server_cpu_us(row)), server_cpu_us(single));
+        Some(Comparison {
+            operation: row.operation.name(),
+            object_bytes: row.size.0,
+            over: row.transport.clone(),
+            batch,
+            failures: row.measurement.failures,
+            objects_per_second: row.measurement.operations_per_second() * f64::from(batch),
+            batch_p50_us: row.measurement.quantile_us(0.5),
+            cached_percent: row.cache_hit_percent().map(per_object),
+            client_cpu_us: per_object(row.client_cpu_us()),
+            server_cpu_us: batch_us,
+            server_cpu_us_by_role: roles
+                .map(|role| (role.clone(), per_object(row.role_cpu_us(role))))
+                .collect(),
+            single_concurrency: single.concurrency,
+            single_server_cpu_us: single_us,
+            ratio: (single_us > 0.0).then(|| batch_us / single_us),
+            aim: aim.map(|(_, ratio)| *ratio),
+        })
+    };
+    batch_rows.iter().filter_map(compare_row).collect()
+}
+
+pub(super) fn print(comparisons: &[Comparison]) {
+    let Some(first) = comparisons.first() else {
+        return;
+    };
+    let format_row = |row: &Comparison| {
+        let roles = row.server_cpu_us_by_role.iter();
+        let roles: Vec<_> = roles.map(|(role, us)| format!("{role} {us:.1}")).collect();
+        let verdict = row.aim.zip(row.ratio).map(|(aim, ratio)| {
+            format!("≤ {aim}: {}", if ratio <= aim { "met" } else { "missed" })
+        });
+        let optional_cells = [
+            row.ratio.map(|ratio| format!("{ratio:.2}")),
+            verdict,
+            row.cached_percent.map(|percent| format!("{percent:.0}")),
+        ];
+        let cells = [
+            row.operation.to_owned(),
+            ByteSize(row.object_bytes).to_string(),
+            row.over.clone(),
+            format!("{:.0}", row.objects_per_second),
+            format!("{:.1}", row.batch_p50_us / 1e3),
+            format!("{:.1}", row.client_cpu_us),
+            format!("{:.1}", row.server_cpu_us),
+            roles.join(", "),
+            format!("{:.1}", row.single_server_cpu_us),
+        ];
+        let optional_cells = optional_cells.map(|cell| cell.unwrap_or_else(|| "–".to_owned()));
+        cells.into_iter().chain(optional_cells).collect()
+    };
+    println!(
+        "\n  batches of {}, {BATCHES_IN_FLIGHT} in flight:",
+        first.batch
+    );
+    let header = [
+        "batch",
+        "size",
+        "over",
+        "objects/s",
+        "p50 ms",
+        "client",
+        "servers",
+        "by role",
+        "single",
+        "ratio",
+        "aim",
+        "cached %",
+    ];
+    table::print(
+        &header,
+        &comparisons.iter().map(format_row).collect::<Vec<_>>(),
+    );
+    println!(
+        "\n  p50: per batch. client … single: CPU µs per object; single is that of the servers for \
+         single requests with {} in flight.",
+        first.single_concurrency
+    );
+}
