@@ -12,8 +12,9 @@ use crate::load::versioned::VersionedBucket;
 use anyhow::Result;
 use std::time::Duration;
 use tenfour_client::native::{
-    Client, ClientConfig, CompleteOptions, ETag, Entry, Error, GetOptions, Headers, ListOptions,
-    NamedPart, ObjectInfo, Precondition, PutOptions, Range, Retry,
+    BUFFER_TOO_SMALL, Client, ClientConfig, CompleteOptions, ETag, Entry, Error, GetItem,
+    GetOptions, Headers, ListOptions, NamedPart, ObjectInfo, Precondition, PutItem, PutOptions,
+    Range, Retry, Stored,
 };
 
 /// The bucket that all operations use.
@@ -67,45 +68,62 @@ impl Endpoint {
     }
 
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
+        match self.prepare_put(key, value, condition).await {
+            Ok(item) => {
+                let result = self
+                    .client
+                    .put_object(BUCKET, key, &item.body, &item.options)
+                    .await;
+                classify_put(result, value, condition)
+            }
+            Err(reason) => Outcome::Failed(reason),
+        }
+    }
+
+    /// Stores the values with one `put_many`, and returns an outcome for each.
+    pub async fn put_many(&self, writes: &[(String, Value, Condition)]) -> Vec<Outcome> {
+        let mut items = Vec::new();
+        for (key, value, condition) in writes {
+            match self.prepare_put(key, *value, *condition).await {
+                Ok(item) => items.push(item),
+                Err(reason) => return vec![Outcome::Failed(reason); writes.len()],
+            }
+        }
+        match self.client.put_many(BUCKET, &items).await {
+            Ok(results) => results
+                .into_iter()
+                .zip(writes)
+                .map(|(result, (_, value, condition))| classify_put(result, *value, *condition))
+                .collect(),
+            Err(error) => vec![Outcome::Failed(error.to_string()); writes.len()],
+        }
+    }
+
+    async fn prepare_put(
+        &self,
+        key: &str,
+        value: Value,
+        condition: Condition,
+    ) -> Result<PutItem, String> {
         self.versions.add(key, value, value.etag());
-        let mut buffer = match self
-            .client
-            .buffer(usize::try_from(value.bytes()).unwrap_or(0))
-            .await
-        {
-            Ok(buffer) => buffer,
-            Err(error) => return Outcome::Failed(error.to_string()),
-        };
+        let buffer = self.client.buffer(value.bytes() as usize).await;
+        let mut buffer = buffer.map_err(|error| error.to_string())?;
         value.pattern().copy_to(&mut buffer);
         let precondition = match condition {
             Condition::None => Precondition::None,
             Condition::Absent => Precondition::Absent,
-            Condition::Is(expected) => match self.versions.etag(expected) {
-                Some(etag) => Precondition::Match(vec![etag]),
-                None => {
-                    return Outcome::Failed(
-                        "the If-Match condition names a version that was never stored".to_owned(),
-                    );
-                }
-            },
+            Condition::Is(expected) => {
+                let etag = self.versions.etag(expected);
+                Precondition::Match(vec![
+                    etag.ok_or("the If-Match condition names a version that was never stored")?,
+                ])
+            }
         };
         let options = PutOptions {
             precondition,
             ..PutOptions::default()
         };
-        match self
-            .client
-            .put_object(BUCKET, key, &buffer.freeze(), &options)
-            .await
-        {
-            Ok(response) if response.etag.to_string() != value.etag() => Outcome::Wrong(format!(
-                "the write was acknowledged with ETag {}, expected {}",
-                response.etag,
-                value.etag()
-            )),
-            Ok(_) => Outcome::Done,
-            Err(error) => classify_write_error(&error, condition != Condition::None),
-        }
+        Ok(PutItem::new(key, buffer.freeze()).with_options(options))
     }
 
     /// Uploads a value in two parts. Calls `before_complete` just before sending
@@ -216,25 +234,61 @@ impl Endpoint {
             .as_deref()
             .and_then(|buffer| buffer.get(..get_result.bytes))
             .unwrap_or_default();
+        self.verify_data(key, range, (&get_result.object, get_result.range), data)
+    }
+
+    /// Reads the items with one `get_many`, and returns an outcome for each. An item that did not fit
+    /// in the buffer has none.
+    pub async fn get_many(&self, items: &[GetItem]) -> Vec<Option<Outcome>> {
+        let all_failed = |error: Error| vec![Some(Outcome::Failed(error.to_string())); items.len()];
+        let (buffer, result) = match self.client.buffer(OBJECT_BYTES_MAX as usize).await {
+            Ok(buffer) => self.client.get_many(BUCKET, items, buffer).await,
+            Err(error) => return all_failed(error),
+        };
+        let results = match result {
+            Ok(got) => got.items,
+            Err(error) => return all_failed(error),
+        };
+        let buffer = buffer.as_deref().unwrap_or_default();
+        let outcomes = items
+            .iter()
+            .zip(results)
+            .map(|(item, result)| match result {
+                Ok(got) => {
+                    let data = buffer.get(got.span()).unwrap_or_default();
+                    Some(self.verify_data(&item.key, item.range, (&got.object, got.range), data))
+                }
+                Err(error) if error.code() == Some(BUFFER_TOO_SMALL) => None,
+                Err(error) => Some(classify_read_error(&error)),
+            });
+        outcomes.collect()
+    }
+
+    fn verify_data(
+        &self,
+        key: &str,
+        range: Range,
+        (object, returned_range): (&ObjectInfo, (u64, u64)),
+        data: &[u8],
+    ) -> Outcome {
         let expected_range = |value: Value| match range {
             Range::From(first, end) => (first, end.unwrap_or(u64::MAX).min(value.bytes())),
             _ => (0, value.bytes()),
         };
-        self.verify_read(key, &get_result.object, |value| {
-            if get_result.range != expected_range(value)
-                || data.len() as u64 != get_result.range.1 - get_result.range.0
+        self.verify_read(key, object, |value| {
+            if returned_range != expected_range(value)
+                || data.len() as u64 != returned_range.1 - returned_range.0
             {
                 return Err(format!(
                     "the GET returned {} bytes for range {:?}, but {range:?} was requested",
                     data.len(),
-                    get_result.range
+                    returned_range
                 ));
             }
-            let is_match = value.pattern().matches(get_result.range.0, data);
+            let is_match = value.pattern().matches(returned_range.0, data);
             is_match.then_some(()).ok_or_else(|| {
                 format!(
-                    "the returned data does not match version {value:?} in range {:?}",
-                    get_result.range
+                    "the returned data does not match version {value:?} in range {returned_range:?}"
                 )
             })
         })
@@ -290,6 +344,18 @@ impl Endpoint {
             Ok(versions) => Outcome::Listed(versions),
             Err(problem) => Outcome::Wrong(problem),
         }
+    }
+}
+
+fn classify_put(result: Result<Stored, Error>, value: Value, condition: Condition) -> Outcome {
+    match result {
+        Ok(response) if response.etag.to_string() != value.etag() => Outcome::Wrong(format!(
+            "the write was acknowledged with ETag {}, expected {}",
+            response.etag,
+            value.etag()
+        )),
+        Ok(_) => Outcome::Done,
+        Err(error) => classify_write_error(&error, condition != Condition::None),
     }
 }
 

@@ -26,6 +26,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The guest's clients, one per gateway, take the next ids.
 const FIRST_CLIENT_ID: u16 = 3000;
 const GUEST_SECRET_KEY: &str = "a-guest-and-no-more";
+const BUNDLE_HEADERS: [(&str, &str); 2] = [
+    ("x-tigris-bundle-format", "tar"),
+    ("x-tigris-bundle-on-error", "fail"),
+];
 
 /// Runs the workload until `deadline`, with one guest client per gateway.
 pub async fn run(
@@ -175,12 +179,13 @@ impl Guest<'_> {
             .await;
             let guest_number = current_guest.load(Ordering::Relaxed);
             if guest_number > 0 {
-                self.try_read(guest_name(guest_number)).await;
+                let uses_bundle = self.random.random_ratio(1, 3);
+                self.try_read(guest_name(guest_number), uses_bundle).await;
             }
         }
     }
 
-    async fn try_read(&self, guest_name: String) {
+    async fn try_read(&self, guest_name: String, uses_bundle: bool) {
         let Ok(s3) = S3::new(
             self.address,
             "us-east-1",
@@ -191,12 +196,13 @@ impl Guest<'_> {
             return;
         };
         let start_us = self.journal.now_us();
-        let outcome = match timeout(
-            REQUEST_TIMEOUT,
-            s3.ask("GET", Some("nothing"), &[], &[], String::new()),
-        )
-        .await
-        {
+        let request = if uses_bundle {
+            let body = r#"{"keys": ["nothing"]}"#.to_owned();
+            s3.ask("POST", None, &[("bundle", "")], &BUNDLE_HEADERS, body)
+        } else {
+            s3.ask("GET", Some("nothing"), &[], &[], String::new())
+        };
+        let outcome = match timeout(REQUEST_TIMEOUT, request).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => classify_error(&error),
             Err(_) => Outcome::Failed("timed out".to_owned()),
@@ -213,11 +219,11 @@ impl Guest<'_> {
     }
 }
 
-/// Classifies the error of a guest's GET. `NoSuchKey` counts as success, because it shows that the
+/// Classifies the error of a guest's GET. A missing key counts as success, because it shows that the
 /// request was authorized.
 fn classify_error(error: &ClientError) -> Outcome {
     match error_code(error) {
-        "NoSuchKey" => Outcome::Done,
+        "NoSuchKey" | "BundleKeyNotFound" => Outcome::Done,
         "AccessDenied" | "InvalidAccessKeyId" => Outcome::Refused,
         _ => Outcome::Failed(error.to_string()),
     }

@@ -1,6 +1,8 @@
 //! The workload: clients on every endpoint contend for a few keys. Each client runs random
 //! operations generated from its own seed.
 
+mod batches;
+
 use crate::load::endpoint::{Endpoint, OBJECT_BYTES_MAX, PART_BYTES};
 use crate::load::expiry;
 use crate::load::history::{Action, Condition, Outcome, Record};
@@ -115,8 +117,14 @@ impl Worker {
     /// Runs random operations until `deadline`.
     pub async fn run(mut self, deadline: Instant) {
         while Instant::now() < deadline {
-            let (key, action) = self.next_request();
-            self.perform(&key, action).await;
+            match self.random.random_range(0..20) {
+                0 => self.perform_put_batch().await,
+                1 | 2 => self.perform_get_batch().await,
+                _ => {
+                    let (key, action) = self.next_request();
+                    self.perform(&key, action).await;
+                }
+            }
             self.pause().await;
         }
     }
@@ -347,11 +355,10 @@ impl Worker {
         Value::new(self.client_id, self.sequence, object_bytes)
     }
 
-    /// Performs the action, records it in the journal, and returns its outcome.
-    pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
-        let mut start_us = self.journal.now_us();
+    /// Returns a range within the value that the key was last seen to have.
+    fn random_range_of(&mut self, key: &str) -> Range {
         let default_range = Range::From(0, Some(self.random.random_range(1..OBJECT_BYTES_MIN)));
-        let read_range = match self.last_seen_values.get(key) {
+        match self.last_seen_values.get(key) {
             Some(last_value) => {
                 let start = self.random.random_range(0..last_value.bytes());
                 Range::From(
@@ -360,7 +367,13 @@ impl Worker {
                 )
             }
             None => default_range,
-        };
+        }
+    }
+
+    /// Performs the action, records it in the journal, and returns its outcome.
+    pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
+        let mut start_us = self.journal.now_us();
+        let read_range = self.random_range_of(key);
         let journal = self.journal.clone();
         let endpoint = self.endpoint.clone();
         let operation_future = async {
@@ -402,6 +415,11 @@ impl Worker {
                     Outcome::Failed(reason)
                 }
             });
+        self.record(key, action, start_us, outcome)
+    }
+
+    /// Adds an operation that has just ended to the journal.
+    fn record(&mut self, key: &str, action: Action, start_us: u64, outcome: Outcome) -> Outcome {
         match (&outcome, &action) {
             (Outcome::Saw(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
                 if !value.is_marker() =>

@@ -1,0 +1,90 @@
+//! Batches in the workload. Each item enters the history as an operation of its own that lasts as long
+//! as its batch, so the checkers hold it to the same invariants as a single request.
+
+use super::{COLD_KEY_COUNT, HOT_KEY_COUNT, OPERATION_TIMEOUT, WRITE_ONCE_KEY_COUNT, Worker};
+use crate::load::history::{Action, Condition, Outcome};
+use crate::load::value::OBJECT_BYTES_MIN;
+use rand::RngExt as _;
+use std::collections::BTreeSet;
+use tenfour_client::native::{GetItem, Range};
+use tokio::time::timeout;
+
+const BATCH_KEYS_MAX: usize = 6;
+/// Most values are small enough to be sent together, and a few need a PUT of their own.
+const VALUE_BYTES_MAX: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
+const TIMEOUT_REASON: &str = "the batch timed out";
+
+impl Worker {
+    /// Chooses distinct keys, each with one of the prefixes, which come with their numbers of keys.
+    fn choose_keys(&mut self, prefixes: &[(&str, u32)]) -> BTreeSet<String> {
+        let count = self.random.random_range(2..=BATCH_KEYS_MAX);
+        let choose_key = |_| {
+            let (prefix, key_count) = prefixes[self.random.random_range(0..prefixes.len())];
+            format!("{prefix}/{}", self.random.random_range(0..key_count))
+        };
+        (0..count).map(choose_key).collect()
+    }
+
+    pub(super) async fn perform_get_batch(&mut self) {
+        let prefixes = [
+            ("hot", HOT_KEY_COUNT),
+            ("cold", COLD_KEY_COUNT),
+            ("kept", WRITE_ONCE_KEY_COUNT),
+        ];
+        let mut items = Vec::new();
+        for key in self.choose_keys(&prefixes) {
+            let range = if self.random.random_ratio(1, 4) {
+                self.random_range_of(&key)
+            } else {
+                Range::All
+            };
+            items.push(GetItem::new(key).with_range(range));
+        }
+        let start_us = self.journal.now_us();
+        let outcomes = timeout(OPERATION_TIMEOUT, self.endpoint.get_many(&items)).await;
+        let outcomes = outcomes.unwrap_or_else(|_| {
+            vec![Some(Outcome::Failed(TIMEOUT_REASON.to_owned())); items.len()]
+        });
+        for (item, outcome) in items.into_iter().zip(outcomes) {
+            let action = if item.range == Range::All {
+                Action::Get
+            } else {
+                Action::GetRange
+            };
+            if let Some(outcome) = outcome {
+                self.record(&item.key, action, start_us, outcome);
+            }
+        }
+    }
+
+    pub(super) async fn perform_put_batch(&mut self) {
+        let mut writes = Vec::new();
+        for key in self.choose_keys(&[("hot", HOT_KEY_COUNT), ("cold", COLD_KEY_COUNT)]) {
+            let condition = match (
+                self.random.random_range(0..5),
+                self.last_seen_values.get(&key),
+            ) {
+                (0, _) => Condition::Absent,
+                (1, Some(last_value)) => Condition::Is(*last_value),
+                _ => Condition::None,
+            };
+            let max_bytes = VALUE_BYTES_MAX[self.random.random_range(0..VALUE_BYTES_MAX.len())];
+            let bytes = self
+                .random
+                .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.bytes_max));
+            writes.push((key, self.next_value(bytes), condition));
+        }
+        let start_us = self.journal.now_us();
+        let outcomes = timeout(OPERATION_TIMEOUT, self.endpoint.put_many(&writes)).await;
+        let outcomes = outcomes
+            .unwrap_or_else(|_| vec![Outcome::Unknown(TIMEOUT_REASON.to_owned()); writes.len()]);
+        for ((key, value, condition), outcome) in writes.into_iter().zip(outcomes) {
+            let action = Action::Put {
+                value,
+                condition,
+                parts: false,
+            };
+            self.record(&key, action, start_us, outcome);
+        }
+    }
+}
