@@ -1,64 +1,13 @@
-//! Reads S3's XML responses with `quick-xml`.
-//!
-//! Lookups tolerate malformed text after the matching element, because error bodies may be
-//! truncated or come from a proxy. Only `check_root` requires a complete document.
+//! Parses the S3 responses that the SDK needs.
 
 use crate::ClientError;
-use quick_xml::Reader;
-use quick_xml::escape::unescape;
-use quick_xml::events::Event;
-use std::borrow::Cow;
-
-/// Returns the raw content of each element with this name, at any depth. Skips self-closing
-/// elements such as `<a/>`.
-pub(crate) fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
-    // Strip any byte order mark. The reader's positions do not count it, so it would shift the
-    // slices below.
-    let xml = xml.trim_start_matches('\u{feff}');
-    let mut reader = Reader::from_str(xml);
-    let config = reader.config_mut();
-    (
-        config.check_end_names,
-        config.allow_unmatched_ends,
-        config.allow_dangling_amp,
-    ) = (false, true, true);
-    std::iter::from_fn(move || {
-        loop {
-            match reader.read_event().ok()? {
-                Event::Start(tag) if tag.local_name().as_ref() == name.as_bytes() => {
-                    let span = reader.read_to_end(tag.name()).ok()?;
-                    return xml.get(span.start as usize..span.end as usize);
-                }
-                Event::Eof => return None,
-                _ => {}
-            }
-        }
-    })
-}
-
-/// Returns the unescaped text of the first element with this name.
-pub(crate) fn element_text(xml: &str, name: &str) -> Option<String> {
-    let text = elements(xml, name).next()?;
-    Some(unescape(text).map_or_else(|_| text.to_owned(), Cow::into_owned))
-}
+pub(crate) use tenfour_types::xml::{element_text, elements};
 
 /// Checks that the document's root element has this name, is well-formed and is complete.
 pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
-    let malformed_error = |error: quick_xml::Error| ClientError::Malformed(error.to_string());
-    let mut reader = Reader::from_str(xml);
-    reader.config_mut().expand_empty_elements = true;
-    loop {
-        match reader.read_event().map_err(malformed_error)? {
-            Event::Start(tag) if tag.local_name().as_ref() == name.as_bytes() => {
-                return reader
-                    .read_to_end(tag.name())
-                    .map(drop)
-                    .map_err(malformed_error);
-            }
-            Event::Start(_) | Event::Eof => return Err(missing_element_error(name)),
-            _ => {}
-        }
-    }
+    tenfour_types::xml::has_root(xml, name)
+        .then_some(())
+        .ok_or_else(|| missing_element_error(name))
 }
 
 fn missing_element_error(name: &str) -> ClientError {
@@ -142,18 +91,6 @@ pub(crate) fn parse_upload_id(xml: &str) -> Result<String, ClientError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn text_keeps_whitespace_and_resolves_character_references() {
-        let xml = "\u{feff}<?xml version=\"1.0\"?><E><!-- <M>no</M> --><M a=\"b\"> &#34;ä&#x22; \
-             </M><Cut>x";
-        assert_eq!(element_text(xml, "M").as_deref(), Some(" \"ä\" "));
-        assert_eq!(element_text(xml, "Cut"), None);
-        assert_eq!(
-            element_text("<html><hr></p>a & b<M>c & d</M>", "M").as_deref(),
-            Some("c & d")
-        );
-    }
 
     #[test]
     fn object_pages_are_decoded_and_must_be_complete() {

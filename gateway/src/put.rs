@@ -41,6 +41,7 @@ use tenfour_metadata_client::api::index::IndexDone;
 use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
 use tenfour_ops::attributes::{self, split};
 use tenfour_ops::counters::increment;
+use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::now_ms;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
@@ -485,6 +486,9 @@ fn build_commit_command(
                 headers,
                 body,
             };
+            if let Some(identity) = VersionIdentity::from_headers(&manifest.headers) {
+                return identity.to_command(bucket, key, manifest, attributes, stripes);
+            }
             let (new_version, bucket_id) =
                 (bucket.new_version(&key, attributes, modified_ms), bucket.id);
             match new_version {

@@ -463,10 +463,7 @@ mod tests {
     fn version_messages() -> Vec<(&'static str, Vec<u8>)> {
         let Envelope { id, config, .. } = envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
-        let version_id = VersionId {
-            order: 300,
-            nonce: 1 << 40,
-        };
+        let version_id = VersionId::new(300, 1 << 40);
         let retention = Some(Retention {
             mode: RetentionMode::Governance,
             until_ms: 1 << 40,

@@ -123,6 +123,10 @@ pub const SHORTENED_STRIPES: Level = Level(4);
 /// shards with one message ([`ToNode::FetchMany`](crate::shard_service::ToNode::FetchMany)).
 pub const BATCHED_READS_LEVEL: Level = Level(4);
 
+/// From this level on, buckets may be linked to other S3 stores, and versions may have the ids of
+/// such a store ([`ForeignId`](crate::ForeignId)).
+pub const REMOTES_LEVEL: Level = Level(4);
+
 /// The number of variants that a sent or stored enum had at each released level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

@@ -33,6 +33,7 @@ mod stripe;
 mod time_scale;
 mod version;
 mod wire_encryption;
+pub mod xml;
 
 pub use address::{HostName, HostPort, HostPortError, is_host_name};
 pub use codec::{DecodeError, Wire};
@@ -51,7 +52,7 @@ pub use shared_map::SharedMap;
 pub use stripe::{Override, StripeRow, shard_bytes};
 pub use time_scale::{Scaled, TimeScale, TimeScaleError};
 pub use version::{
-    Attributes, Encryption, EncryptionKind, Retention, RetentionMode, VersionAccess, VersionId,
-    VersionIdError, VersionRef, Versioning,
+    Attributes, Encryption, EncryptionKind, ForeignId, Retention, RetentionMode, VersionAccess,
+    VersionId, VersionIdError, VersionRef, Versioning,
 };
 pub use wire_encryption::{WireEncryption, WireEncryptionError};

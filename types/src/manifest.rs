@@ -20,6 +20,24 @@ pub struct Manifest {
     pub body: Body,
 }
 
+impl Manifest {
+    /// Returns the manifest of a delete marker, which has no data.
+    pub fn delete_marker(version: CommandId, modified_ms: u64) -> Self {
+        Self {
+            version,
+            size: 0,
+            etag: ETag {
+                md5: [0; 16],
+                parts: None,
+            },
+            modified_ms,
+            checksums: Vec::new(),
+            headers: Headers::default(),
+            body: Body::Extents(Vec::new()),
+        }
+    }
+}
+
 impl Wire for Manifest {
     const NAME: &'static str = "manifest";
 }

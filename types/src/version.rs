@@ -1,8 +1,10 @@
 //! Object versions: their ids, and the mutable attributes stored alongside each manifest.
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use thiserror::Error;
+
+mod id;
+
+pub use id::{ForeignId, VersionId, VersionIdError, VersionRef};
 
 /// A bucket's versioning state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -14,80 +16,6 @@ pub enum Versioning {
     Enabled,
     /// PUT and DELETE replace the null version; other versions are kept.
     Suspended,
-}
-
-/// Identifies a version of a key. Clients see 32 hexadecimal digits, or `null` for the version
-/// written while versioning was not enabled.
-///
-/// Invariant: newer versions have a higher `order`, and a key has at most one null version.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
-)]
-pub struct VersionId {
-    /// Increases with each version of the key.
-    pub order: u64,
-    /// Random, to make ids unguessable; 0 for the null version.
-    pub nonce: u64,
-}
-
-impl VersionId {
-    /// Returns whether this is the null version.
-    pub const fn is_null(self) -> bool {
-        self.nonce == 0
-    }
-
-    /// Formats the id as a pagination marker for version listings. Unlike `Display`, gives all 32
-    /// digits for the null version too.
-    pub fn to_marker(self) -> String {
-        format!("{:016x}{:016x}", self.order, self.nonce)
-    }
-}
-
-impl fmt::Display for VersionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_null() {
-            f.write_str(NULL_VERSION_ID)
-        } else {
-            f.write_str(&self.to_marker())
-        }
-    }
-}
-
-const NULL_VERSION_ID: &str = "null";
-
-/// A version id as given by a client.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum VersionRef {
-    /// The key's null version, whatever its `order`.
-    Null,
-    Id(VersionId),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("a version id must be `null` or an id from an earlier response")]
-pub struct VersionIdError;
-
-impl std::str::FromStr for VersionRef {
-    type Err = VersionIdError;
-
-    fn from_str(text: &str) -> Result<Self, VersionIdError> {
-        if text == NULL_VERSION_ID {
-            return Ok(Self::Null);
-        }
-        let is_id = text.len() == 32
-            && text
-                .bytes()
-                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let (order, nonce) = text
-            .split_at_checked(16)
-            .filter(|_| is_id)
-            .ok_or(VersionIdError)?;
-        let parse_hex = |digits| u64::from_str_radix(digits, 16).map_err(|_| VersionIdError);
-        Ok(Self::Id(VersionId {
-            order: parse_hex(order)?,
-            nonce: parse_hex(nonce)?,
-        }))
-    }
 }
 
 /// The attributes of a version, stored alongside its manifest. New fields may be appended to this
@@ -220,38 +148,6 @@ impl Attributes {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn version_ids_round_trip() {
-        let id = VersionId {
-            order: 7,
-            nonce: u64::MAX,
-        };
-        assert_eq!(id.to_string(), "0000000000000007ffffffffffffffff");
-        assert_eq!(id.to_string().parse(), Ok(VersionRef::Id(id)));
-        let null_version = VersionId { order: 9, nonce: 0 };
-        assert_eq!(null_version.to_string(), "null");
-        assert_eq!("null".parse(), Ok(VersionRef::Null));
-        assert_eq!(
-            null_version.to_marker().parse(),
-            Ok(VersionRef::Id(null_version))
-        );
-        for invalid_id in [
-            "",
-            "Null",
-            "7",
-            &"g".repeat(32),
-            &"A".repeat(32),
-            &"é".repeat(16),
-            &"+".repeat(32),
-        ] {
-            assert_eq!(
-                invalid_id.parse::<VersionRef>(),
-                Err(VersionIdError),
-                "{invalid_id}"
-            );
-        }
-    }
 
     #[test]
     fn retention_restricts_deletion_and_shortening() {

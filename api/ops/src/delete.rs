@@ -62,7 +62,7 @@ impl Deletion {
         if notification.is_none()
             && !bucket.has_versions()
             && has_only_object_precondition
-            && !matches!(version, Some(VersionRef::Id(_)))
+            && matches!(version, None | Some(VersionRef::Null))
         {
             return IndexCommand::DeleteObject {
                 bucket: bucket.id,
@@ -154,10 +154,7 @@ pub async fn delete_many(
     let delete_futures = deletions.into_iter().map(|deletion| {
         let actions =
             actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
-        let version_id = deletion.version.map(|version| match version {
-            VersionRef::Null => "null".to_owned(),
-            VersionRef::Id(id) => id.to_string(),
-        });
+        let version_id = deletion.version.map(|version| version.to_string());
         let access_request = access_request
             .with_separate_audit_entry(version_id.as_deref())
             .for_actions(actions, Some(deletion.key.as_str()));

@@ -3,6 +3,7 @@
 use crate::checksum::{from_parts, multipart_etag, name};
 use crate::encryption::request_headers::KEY_ID_HEADER;
 use crate::encryption::{WriteEncryption, response_headers};
+use crate::identity::VersionIdentity;
 use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{Authorize, AuthorizedBucket, WriteError};
 use crate::{Backend, GroupSelector, OpError, attributes, condition_keys, now_ms, reading};
@@ -256,17 +257,27 @@ pub async fn complete(
     let write_encryption =
         WriteEncryption::for_completion(backend, access_request, attributes.encryption.as_deref())
             .await?;
+    let identity = VersionIdentity::from_headers(&headers);
     // Set by `build_command`, so that it reflects the bucket settings of the last commit attempt.
     let has_versions = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, version: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-        let new_version = bucket.new_version(key, attributes.clone(), manifest.modified_ms);
-        let (bucket, key, precondition) = (bucket.id, key.clone(), completion.precondition.clone());
         let manifest = Manifest {
             version,
             headers: headers.clone(),
             ..manifest.clone()
         };
+        if let Some(identity) = &identity {
+            return identity.to_command(
+                bucket,
+                key.clone(),
+                manifest,
+                attributes.clone(),
+                Vec::new(),
+            );
+        }
+        let new_version = bucket.new_version(key, attributes.clone(), manifest.modified_ms);
+        let (bucket, key, precondition) = (bucket.id, key.clone(), completion.precondition.clone());
         match new_version {
             None => IndexCommand::CompleteUpload {
                 bucket,

@@ -8,7 +8,6 @@
 
 pub mod body;
 mod cors;
-mod encoded_words;
 pub mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;

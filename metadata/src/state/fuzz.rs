@@ -432,13 +432,7 @@ mod tests {
         };
         // This version is created at log index 5, after two fences and the first PUT, which is sent
         // twice.
-        let (first_version, bucket) = (
-            VersionId {
-                order: 5,
-                nonce: 1 << 40,
-            },
-            BUCKET,
-        );
+        let (first_version, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
             VersionsRequest {
@@ -1190,10 +1184,7 @@ mod tests {
             etag: etag(7),
         };
         let attributes = Attributes {
-            id: VersionId {
-                order: 300,
-                nonce: 1 << 40,
-            },
+            id: VersionId::new(300, 1 << 40),
             tags: vec![("a".into(), "b".into())],
             retention: Some(Retention {
                 mode: RetentionMode::Compliance,

@@ -6,8 +6,8 @@
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
-    BucketId, CommandId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, ShardIndex,
-    StripeId, UploadId, VersionId,
+    BucketId, CommandId, DiskId, Epoch, ForeignId, LeaseId, MetaGroupId, NodeId, PlacementGroupId,
+    ShardIndex, StripeId, UploadId, VersionId,
 };
 
 /// First key byte of the rows in `Space::State`. Each comment names the metadata groups that store
@@ -318,19 +318,27 @@ pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
 
 /// Flag in the bucket id of a row key: the row is a noncurrent version or a delete marker.
 const NONCURRENT_BIT: u64 = 1 << 62;
-/// Flag in the bucket id of a row key: the row points to a key's noncurrent null version.
-const NULL_VERSION_BIT: u64 = 1 << 61;
+/// Flag in the bucket id of a row key: the row points to a key's noncurrent null version or, together
+/// with `NONCURRENT_BIT`, to a noncurrent imported version.
+const POINTER_BIT: u64 = 1 << 61;
 
 /// Whether the bucket id is small enough not to collide with the flag bits above.
 pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
-    bucket.0 < NULL_VERSION_BIT
+    bucket.0 < POINTER_BIT
 }
 
 /// Key of a noncurrent version. Versions of a key sort newest first.
 pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(bucket, key);
+    if id.foreign.is_some() {
+        // Imported versions are the oldest, so they sort after every possible order and nonce.
+        row_key.extend_from_slice(&[u8::MAX; 16]);
+    }
     row_key.extend_from_slice(&(!id.order).to_be_bytes());
     row_key.extend_from_slice(&id.nonce.to_be_bytes());
+    if let Some(foreign) = id.foreign {
+        row_key.extend_from_slice(foreign.as_str().as_bytes());
+    }
     row_key
 }
 
@@ -356,16 +364,23 @@ pub(super) fn parse_noncurrent(row_key: &[u8]) -> Option<String> {
 
 /// Key of the row that points to a key's null version while that version is noncurrent.
 pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
-    object(BucketId(bucket.0 | NULL_VERSION_BIT), key)
+    object(BucketId(bucket.0 | POINTER_BIT), key)
 }
 
-/// Returns the bucket of a version row, or `None` for a null-version pointer.
+/// Key of the row that points to an imported version while that version is noncurrent.
+pub(super) fn foreign_version(bucket: BucketId, key: &str, id: ForeignId) -> Vec<u8> {
+    let mut row_key = noncurrent_of_key(BucketId(bucket.0 | POINTER_BIT), key);
+    row_key.extend_from_slice(id.as_str().as_bytes());
+    row_key
+}
+
+/// Returns the bucket of a version row, or `None` for a pointer.
 pub(super) fn bucket_of_version(row_key: &[u8]) -> Option<BucketId> {
     let bucket_id = row_key.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
     Some(BucketId(bucket_id)).filter(|bucket| is_valid_bucket_id(*bucket))
 }
 
-/// Returns the bucket and object key of a version row, or `None` for a null-version pointer.
+/// Returns the bucket and object key of a version row, or `None` for a pointer.
 pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
     let (bucket, (bucket_bytes, key)) = (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
     let is_noncurrent = u64::from_be_bytes(*bucket_bytes) & NONCURRENT_BIT != 0;
@@ -377,8 +392,7 @@ pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
     Some((bucket, key))
 }
 
-/// Returns the bucket and object key of any row in `Space::Objects`, including null-version
-/// pointers.
+/// Returns the bucket and object key of any row in `Space::Objects`, including pointers.
 pub(super) fn parse_bucket_and_key(row_key: &[u8]) -> Option<(BucketId, String)> {
     let (bucket_bytes, key) = row_key.split_first_chunk()?;
     let flagged_bucket_id = u64::from_be_bytes(*bucket_bytes);
@@ -388,7 +402,7 @@ pub(super) fn parse_bucket_and_key(row_key: &[u8]) -> Option<(BucketId, String)>
         String::from_utf8(key.to_vec()).ok()?
     };
     Some((
-        BucketId(flagged_bucket_id & !(NONCURRENT_BIT | NULL_VERSION_BIT)),
+        BucketId(flagged_bucket_id & !(NONCURRENT_BIT | POINTER_BIT)),
         key,
     ))
 }
@@ -518,7 +532,7 @@ mod tests {
 
     #[test]
     fn noncurrent_versions_sort_by_key_then_newest_first() {
-        let id = |order| VersionId { order, nonce: 5 };
+        let id = |order| VersionId::new(order, 5);
         let row_keys = [("a", 9), ("a", 2), ("a\0", 3), ("a/b", 1)]
             .map(|(key, order)| noncurrent(BucketId(7), key, id(order)));
         assert!(

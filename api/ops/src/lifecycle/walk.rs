@@ -117,10 +117,7 @@ mod tests {
                     sequence: modified_ms,
                 },
                 attributes: Attributes {
-                    id: VersionId {
-                        order: modified_ms,
-                        nonce: 1,
-                    },
+                    id: VersionId::new(modified_ms, 1),
                     is_marker,
                     legal_hold,
                     ..Attributes::default()

@@ -2,12 +2,12 @@
 //! unsupported ones.
 
 pub use super::unsupported::check_headers as reject_unsupported;
-use crate::encoded_words;
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use s3s::S3ErrorCode;
 use tenfour_access::acl_request::{AclError, RequestedAcl, is_acl_header};
+use tenfour_ops::encoded_words;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored, validate};
 use tenfour_types::Headers;
 

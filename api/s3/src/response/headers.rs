@@ -1,13 +1,13 @@
 //! Response headers: object metadata, and the transports that carried the data.
 
 use crate::body::expected::to_header_value;
-use crate::encoded_words;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::attributes;
 use tenfour_ops::checksum::header as checksum_header;
 pub use tenfour_ops::dates::{datetime_from_ms, http_date};
+use tenfour_ops::encoded_words;
 use tenfour_ops::encryption::response_headers;
 use tenfour_ops::headers::USER_METADATA_PREFIX;
 use tenfour_ops::transport::Transports;
@@ -190,7 +190,7 @@ mod tests {
             legal_hold: true,
             ..Attributes::default()
         };
-        let (attributes, version_id) = (&attributes, Some(VersionId { order: 1, nonce: 2 }));
+        let (attributes, version_id) = (&attributes, Some(VersionId::new(1, 2)));
         let base_response = ObjectResponse {
             manifest: &manifest,
             attributes,

@@ -106,7 +106,7 @@ mod tests {
             number: 258,
             bucket: BucketId(3),
             key: ObjectKey::new("in/red flöwer+1.jpg").unwrap(),
-            version: VersionId { order: 7, nonce: 1 },
+            version: VersionId::new(7, 1),
             size: 12,
             etag: Some(ETag {
                 md5: [0xab; 16],

@@ -29,9 +29,9 @@ pub use versions::{
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{
-    BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, DiskId, ETag, Encryption, Epoch,
-    Extent, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, PlacementGroupId, ShardIndex,
-    StripeId, StripeRow, UploadId, VersionId, VersionRef,
+    Attributes, BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, DiskId, ETag,
+    Encryption, Epoch, Extent, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey,
+    PlacementGroupId, ShardIndex, StripeId, StripeRow, UploadId, VersionId, VersionRef,
 };
 
 /// A change to one of metadata groups 1..n.
@@ -234,6 +234,21 @@ pub enum IndexCommand {
         key: ObjectKey,
         version: VersionRef,
         copy: RestripedCopy,
+    },
+    /// Inserts a copy of another store's version or delete marker at the place in the key's history
+    /// that its id gives. Its timestamp is kept, and no event is recorded.
+    ///
+    /// Rejected with `PreconditionFailed` if the key already has this version, so repeating a copy
+    /// changes nothing. A null version replaces only an older null version.
+    PlaceVersion {
+        bucket: BucketId,
+        key: ObjectKey,
+        /// Its `version` is the command's id. A body of parts completes their upload.
+        manifest: Manifest,
+        /// The stripes that the extents reference.
+        stripes: Vec<StripeRow>,
+        /// All attributes, including the version id and the delete-marker flag.
+        attributes: Attributes,
     },
 }
 

@@ -13,7 +13,7 @@
 //! belong to several groups. Queries about a stripe's state, and repair's updates, therefore go to
 //! that group and to all groups split from it.
 
-use crate::api::index::{StripeState, VersionedIndexResponse};
+use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
@@ -21,7 +21,7 @@ use crate::client::{Metadata, MetadataError, invalid_response};
 use crate::net::Kind;
 use futures::future::try_join_all;
 use std::time::Duration;
-use tenfour_types::level::{INDEX_COMMAND_COUNTS, INDEX_QUERY_COUNTS};
+use tenfour_types::level::{INDEX_COMMAND_COUNTS, INDEX_QUERY_COUNTS, Level, REMOTES_LEVEL};
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, StripeId, key_slot};
 use tokio::time::Instant;
 
@@ -76,8 +76,39 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::ChangeAttributes { bucket, key, .. }
         | IndexCommand::Encrypt { bucket, key, .. }
         | IndexCommand::Restripe { bucket, key, .. }
+        | IndexCommand::PlaceVersion { bucket, key, .. }
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
+    }
+}
+
+/// Returns the level that a command needs. A client can name a foreign version id at any level.
+fn command_level(command: &IndexCommand) -> Level {
+    match command {
+        IndexCommand::DeleteVersion {
+            version: Some(version),
+            ..
+        }
+        | IndexCommand::ChangeAttributes {
+            version: Some(version),
+            ..
+        } if version.is_foreign() => REMOTES_LEVEL,
+        _ => INDEX_COMMAND_COUNTS.level_of(command),
+    }
+}
+
+/// Like `command_level`, for a query.
+fn query_level(query: &IndexQuery) -> Level {
+    match query {
+        IndexQuery::Version {
+            version: Some(version),
+            ..
+        }
+        | IndexQuery::Versions(VersionsRequest {
+            after: Some((_, Some(version))),
+            ..
+        }) if version.is_foreign() => REMOTES_LEVEL,
+        _ => INDEX_QUERY_COUNTS.level_of(query),
     }
 }
 
@@ -116,8 +147,7 @@ impl Metadata {
         group: MetaGroupId,
         envelope: Envelope<IndexCommand>,
     ) -> Result<IndexReply, MetadataError> {
-        self.require_level(INDEX_COMMAND_COUNTS.level_of(&envelope.command))
-            .await?;
+        self.require_level(command_level(&envelope.command)).await?;
         let router = &self.shared.router;
         if matches!(
             envelope.command,
@@ -174,8 +204,7 @@ impl Metadata {
         group: MetaGroupId,
         query: IndexQuery,
     ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
-        self.require_level(INDEX_QUERY_COUNTS.level_of(&query))
-            .await?;
+        self.require_level(query_level(&query)).await?;
         match &query {
             IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
                 Ok((group, self.query_stripe_states(group, stripes).await?))

@@ -257,21 +257,23 @@ impl<'a> MergingCursor<'a> {
             return Ok(());
         };
         let newest_version = versions::find(self.table, (bucket, &object_key), None)?;
-        let marker_id = match version {
-            VersionRef::Id(id) => Some(id),
-            VersionRef::Null => versions::find(self.table, (bucket, &object_key), Some(version))?
-                .map(|null_version| null_version.row.attributes.id),
+        let named_version = versions::find(self.table, (bucket, &object_key), Some(version))?;
+        let marker_id = match (named_version, version) {
+            (Some(named_version), _) => Some(named_version.row.attributes.id),
+            (None, VersionRef::Id(id)) => Some(id),
+            (None, _) => None,
         };
         let Some(marker_id) = marker_id else {
-            // The listing marker names a null version that has been deleted, so its position is
-            // unknown. Restart at the key's newest version: duplicates are better than omissions.
+            // The listing marker names a null or imported version that has been deleted, so its
+            // position is unknown. Restart at the key's newest version: duplicates are better than
+            // omissions.
             self.current.seek(keys::object(bucket, key));
             self.noncurrent_cursor
                 .seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
         };
         let is_current_and_older_than_marker = |found_version: &versions::FoundVersion| {
-            found_version.is_current && found_version.row.attributes.id.order < marker_id.order
+            found_version.is_current && found_version.row.attributes.id.rank() < marker_id.rank()
         };
         self.current.seek(
             if newest_version

@@ -27,6 +27,7 @@ pub(super) mod dates;
 mod encrypt;
 mod events;
 mod fence;
+mod insertion;
 mod lifecycle;
 mod list;
 mod list_versions;
@@ -63,10 +64,13 @@ pub use usage::{is_usage_counted, object_count};
 use super::keys;
 use super::rows::{self, BucketFence, GroupHead, LeaseRow};
 use crate::table::{Space, Table, TableError, TableMut};
+use insertion::Insertion;
 use tenfour_metadata_client::api::Envelope;
-use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexReply};
+use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexReply, Precondition};
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey};
+use tenfour_types::{
+    Body, BucketId, CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, ObjectKey,
+};
 
 /// Records which group the tables belong to. Must be called before anything is applied. Every
 /// replica does this locally, with the same result.
@@ -294,7 +298,7 @@ fn apply_client_command(
             precondition,
             manifest,
             stripes,
-            Some(new_version),
+            Some(Insertion::Newest(new_version)),
         ),
         IndexCommand::DeleteObject {
             bucket,
@@ -351,7 +355,7 @@ fn apply_client_command(
             *upload,
             precondition,
             manifest,
-            Some(new_version),
+            Some(Insertion::Newest(new_version)),
         ),
         IndexCommand::DeleteVersion {
             bucket,
@@ -417,6 +421,41 @@ fn apply_client_command(
             version,
             copy,
         } => restripe::restripe(group, id, lease, (*bucket, key), *version, copy),
+        IndexCommand::PlaceVersion {
+            bucket,
+            key,
+            manifest,
+            stripes,
+            attributes,
+        } => {
+            let (object, insertion) = ((*bucket, key), Some(Insertion::Placed(attributes)));
+            match &manifest.body {
+                _ if attributes.is_marker
+                    && *manifest != Manifest::delete_marker(id, manifest.modified_ms) =>
+                {
+                    Ok(Err(malformed("a delete marker cannot have data")))
+                }
+                Body::Extents(_) => object::put(
+                    group,
+                    id,
+                    lease,
+                    object,
+                    &Precondition::None,
+                    manifest,
+                    stripes,
+                    insertion,
+                ),
+                Body::Parts { upload, .. } => multipart::complete(
+                    group,
+                    id,
+                    object,
+                    *upload,
+                    &Precondition::None,
+                    manifest,
+                    insertion,
+                ),
+            }
+        }
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }
         | IndexCommand::ClearOverrides { .. }

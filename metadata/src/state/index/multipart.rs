@@ -6,10 +6,11 @@
 //! completion therefore gets the original reply, even under a new command id (as when a client
 //! retries after a lost response).
 
+use super::insertion::Insertion;
 use super::object::CurrentObject;
 use super::release::queue_release;
 use super::usage::{self, UsageRow};
-use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes, versions};
+use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{
     self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, ReleaseItem, UploadRow,
@@ -17,7 +18,7 @@ use crate::state::rows::{
 use crate::table::{ScanControl, Space, TableError};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRejection, IndexReply, NewVersion, Part, Precondition, Usage,
+    IndexDone, IndexRejection, IndexReply, Part, Precondition, Usage,
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
@@ -91,7 +92,7 @@ pub(super) fn put_part(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Turns the upload's parts into the object. `new_version` is `None` for an unversioned write.
+/// Turns the upload's parts into the object. `insertion` is `None` for an unversioned write.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn complete(
     txn: &mut IndexTxn<'_>,
@@ -100,7 +101,7 @@ pub(super) fn complete(
     upload_id: UploadId,
     precondition: &Precondition,
     manifest: &Manifest,
-    new_version: Option<&NewVersion>,
+    insertion: Option<Insertion<'_>>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let completed_key = keys::upload(
@@ -113,7 +114,7 @@ pub(super) fn complete(
         let CompletedRow { version, etag } = rows::decode_head(&encoded_row)?;
         let version_id = rows::decode(&encoded_row)
             .map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
-        return Ok(Ok(match new_version {
+        return Ok(Ok(match insertion {
             None => IndexDone::Completed { version, etag },
             Some(_) => IndexDone::CompletedVersion {
                 version,
@@ -150,7 +151,7 @@ pub(super) fn complete(
         etag: manifest.etag,
     };
     let (parts_usage, object_usage) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
-    let success = match new_version {
+    let success = match insertion {
         None => {
             reject!(current_object.check_replaceable(txn)?);
             reject!(usage::check_quota(
@@ -166,26 +167,15 @@ pub(super) fn complete(
                 etag: manifest.etag,
             }
         }
-        Some(new_version) => {
-            let prior_versions = reject!(versions::find_prior_versions(
-                txn,
-                bucket_and_key,
-                new_version.versioning
-            )?);
+        Some(insertion) => {
+            let insertion = reject!(insertion.check(txn, bucket_and_key)?);
             reject!(usage::check_quota(
                 txn.table,
                 bucket_and_key.0,
-                prior_versions.replaced_usage().saturating_add(parts_usage),
+                insertion.replaced_usage().saturating_add(parts_usage),
                 object_usage
             )?);
-            let version_id = versions::add_object(
-                txn,
-                command_id,
-                bucket_and_key,
-                prior_versions,
-                new_version,
-                manifest,
-            )?;
+            let version_id = insertion.apply(txn, command_id, bucket_and_key, manifest)?;
             let row = CompletedVersionRow {
                 completed: completed_row,
                 id: version_id,

@@ -1,5 +1,6 @@
 //! Atomic PUT and DELETE of objects, with preconditions.
 
+use super::insertion::Insertion;
 use super::release::queue_release;
 use super::{
     IndexTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
@@ -8,11 +9,11 @@ use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRejection, IndexReply, NewVersion, Precondition, Usage,
+    IndexDone, IndexRejection, IndexReply, Precondition, Usage,
 };
 use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, StripeRow};
 
-/// Stores `manifest` as the object. `new_version` is `None` for an unversioned write.
+/// Stores `manifest` as the object. `insertion` is `None` for an unversioned write.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn put(
     txn: &mut IndexTxn<'_>,
@@ -22,7 +23,7 @@ pub(super) fn put(
     precondition: &Precondition,
     manifest: &Manifest,
     stripes: &[StripeRow],
-    new_version: Option<&NewVersion>,
+    insertion: Option<Insertion<'_>>,
 ) -> Result<IndexReply, TableError> {
     let Body::Extents(extents) = &manifest.body else {
         return Ok(Err(malformed(
@@ -47,7 +48,7 @@ pub(super) fn put(
     )?);
 
     // Write the stripe rows before releasing anything, because a release may modify the same rows.
-    let Some(new_version) = new_version else {
+    let Some(insertion) = insertion else {
         reject!(current_object.check_replaceable(txn)?);
         reject!(usage::check_quota(
             txn.table,
@@ -59,26 +60,17 @@ pub(super) fn put(
         current_object.replace(txn, command_id, object, Some(manifest))?;
         return Ok(Ok(IndexDone::Done));
     };
-    let prior_versions = reject!(versions::find_prior_versions(
-        txn,
-        object,
-        new_version.versioning
-    )?);
+    let insertion = reject!(insertion.check(txn, object)?);
     reject!(usage::check_quota(
         txn.table,
         object.0,
-        prior_versions.replaced_usage(),
+        insertion.replaced_usage(),
         Usage::object(manifest.size)
     )?);
     validated_stripes.write(txn.table)?;
-    Ok(Ok(IndexDone::Version(versions::add_object(
-        txn,
-        command_id,
-        object,
-        prior_versions,
-        new_version,
-        manifest,
-    )?)))
+    Ok(Ok(IndexDone::Version(
+        insertion.apply(txn, command_id, object, manifest)?,
+    )))
 }
 
 /// Removes the object, if there is one.

@@ -6,7 +6,8 @@
 //!
 //! Invariant: a key without a current object either has no noncurrent versions, or its newest
 //! version is a delete marker. A key has at most one null version. If the null version is
-//! noncurrent, a separate row points to it.
+//! noncurrent, a separate row points to it, because its id does not give its position. The same
+//! holds for imported versions.
 
 use super::conditions::check_precondition;
 use super::events;
@@ -22,14 +23,13 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
-    Attributes, Body, BucketId, CommandId, ETag, Headers, Manifest, ObjectKey, VersionId,
-    VersionRef, Versioning,
+    Attributes, BucketId, CommandId, Manifest, ObjectKey, VersionId, VersionRef, Versioning,
 };
 
-type ObjectPath<'a> = (BucketId, &'a ObjectKey);
+pub(super) type ObjectPath<'a> = (BucketId, &'a ObjectKey);
 
 impl VersionRow {
-    fn usage(&self) -> Usage {
+    pub(super) fn usage(&self) -> Usage {
         Usage::object(self.manifest.size)
     }
 
@@ -57,26 +57,30 @@ pub(super) fn find(
 ) -> Result<Option<FoundVersion>, TableError> {
     let (bucket, key) = (object.0, object.1.as_str());
     let current_row = VersionRow::get(table, &keys::object(bucket, key))?;
-    let is_requested = |id: VersionId| match version {
-        None => true,
-        Some(VersionRef::Null) => id.is_null(),
-        Some(VersionRef::Id(requested_id)) => id == requested_id,
-    };
+    let is_requested = |id| version.is_none_or(|version| version.matches(id));
     if let Some(row) = current_row.filter(|row| is_requested(row.attributes.id)) {
         return Ok(Some(FoundVersion {
             row,
             is_current: true,
         }));
     }
-    let id = match version {
-        None => newest_noncurrent_id(table, object)?,
-        Some(VersionRef::Null) => {
-            rows::get(table, Space::Objects, &keys::null_version(bucket, key))?
-        }
-        Some(VersionRef::Id(id)) => Some(id),
+    let load = |id: Option<VersionId>| {
+        id.map_or(Ok(None), |id| {
+            VersionRow::get(table, &keys::noncurrent(bucket, key, id))
+        })
     };
-    let Some(id) = id else { return Ok(None) };
-    let noncurrent_row = VersionRow::get(table, &keys::noncurrent(bucket, key, id))?;
+    let follow = |pointer_key: Vec<u8>| load(rows::get(table, Space::Objects, &pointer_key)?);
+    let mut noncurrent_row = match version {
+        None => load(newest_noncurrent_id(table, object)?)?,
+        Some(VersionRef::Null) => follow(keys::null_version(bucket, key))?,
+        Some(VersionRef::Id(id)) => load(Some(id))?,
+        Some(VersionRef::Foreign(_)) => None,
+    };
+    if noncurrent_row.is_none()
+        && let Some(foreign) = version.and_then(VersionRef::to_foreign)
+    {
+        noncurrent_row = follow(keys::foreign_version(bucket, key, foreign))?;
+    }
     Ok(noncurrent_row.map(|row| FoundVersion {
         row,
         is_current: false,
@@ -200,19 +204,19 @@ fn add_version(
     is_marker: bool,
 ) -> Result<VersionId, TableError> {
     let is_versioned = new_version.versioning == Versioning::Enabled;
-    let order = prior_versions
+    let newest_id = prior_versions
         .newest
         .as_ref()
-        .map_or(0, |newest| newest.row.attributes.id.order.saturating_add(1));
+        .map(|newest| newest.row.attributes.id);
+    let order = newest_id
+        .filter(|id| id.foreign.is_none())
+        .map_or(0, |id| id.order.saturating_add(1));
     let nonce = if is_versioned {
         new_version.nonce.max(1)
     } else {
         0
     };
-    let version_id = VersionId {
-        order: order.max(txn.log_index),
-        nonce,
-    };
+    let version_id = VersionId::new(order.max(txn.log_index), nonce);
 
     if let Some(null_version) = prior_versions.null_version {
         remove_version_row(txn, command_id, object, null_version)?;
@@ -221,34 +225,7 @@ fn add_version(
         Some(newest) if !is_versioned && newest.row.attributes.id.is_null() => {
             remove_version_row(txn, command_id, object, newest)?;
         }
-        Some(FoundVersion {
-            row: newest,
-            is_current,
-        }) => {
-            if is_current {
-                let [old_row_key, new_row_key] =
-                    [true, false].map(|is_current| newest.row_key(object, is_current));
-                usage::record_move(
-                    txn.table,
-                    object.0,
-                    [&old_row_key, &new_row_key],
-                    newest.manifest.size,
-                )?;
-                txn.table.remove(Space::Objects, &old_row_key);
-            }
-            let attributes = Attributes {
-                replaced_ms: row.manifest.modified_ms,
-                ..newest.attributes
-            };
-            put_noncurrent(
-                txn,
-                object,
-                &VersionRow {
-                    attributes,
-                    ..newest
-                },
-            )?;
-        }
+        Some(newest) => supersede(txn, object, newest, row.manifest.modified_ms)?,
         None => {}
     }
     let attributes = Attributes {
@@ -257,8 +234,43 @@ fn add_version(
         replaced_ms: 0,
         ..row.attributes
     };
-    let row = VersionRow { attributes, ..row };
-    let row_key = row.row_key(object, !is_marker);
+    insert(txn, object, &VersionRow { attributes, ..row }, !is_marker)?;
+    Ok(version_id)
+}
+
+/// Makes the newest version noncurrent, because a newer one is added.
+pub(super) fn supersede(
+    txn: &mut IndexTxn<'_>,
+    object: ObjectPath<'_>,
+    FoundVersion {
+        mut row,
+        is_current,
+    }: FoundVersion,
+    replaced_ms: u64,
+) -> Result<(), TableError> {
+    if is_current {
+        let [old_row_key, new_row_key] =
+            [true, false].map(|is_current| row.row_key(object, is_current));
+        usage::record_move(
+            txn.table,
+            object.0,
+            [&old_row_key, &new_row_key],
+            row.manifest.size,
+        )?;
+        txn.table.remove(Space::Objects, &old_row_key);
+    }
+    row.attributes.replaced_ms = replaced_ms;
+    put_noncurrent(txn, object, &row)
+}
+
+/// Stores a new version's row, and counts its usage.
+pub(super) fn insert(
+    txn: &mut IndexTxn<'_>,
+    object: ObjectPath<'_>,
+    row: &VersionRow,
+    is_current: bool,
+) -> Result<(), TableError> {
+    let row_key = row.row_key(object, is_current);
     usage::record_change(
         txn.table,
         object.0,
@@ -266,12 +278,12 @@ fn add_version(
         Usage::default(),
         row.usage(),
     )?;
-    if !is_marker {
+    if is_current {
         row.put(txn.table, row_key)?;
-    } else if !is_planted(Bug::DeleteMarkerLost) {
-        put_noncurrent(txn, object, &row)?;
+    } else if !(row.attributes.is_marker && is_planted(Bug::DeleteMarkerLost)) {
+        put_noncurrent(txn, object, row)?;
     }
-    Ok(version_id)
+    Ok(())
 }
 
 /// Deletes the current object (in a versioned bucket, by adding a delete marker), or permanently
@@ -326,7 +338,7 @@ pub(super) fn delete(
         deleted_id_and_is_marker
     } else {
         let prior_versions = reject!(find_prior_versions(txn, object, marker_version.versioning)?);
-        let manifest = marker_manifest(command_id, deleted_ms);
+        let manifest = Manifest::delete_marker(command_id, deleted_ms);
         let row = VersionRow {
             attributes: Attributes::default(),
             manifest: manifest.clone(),
@@ -434,21 +446,6 @@ pub(super) fn change_attributes(
     Ok(Ok(IndexDone::Version(id)))
 }
 
-fn marker_manifest(command_id: CommandId, modified_ms: u64) -> Manifest {
-    Manifest {
-        version: command_id,
-        size: 0,
-        etag: ETag {
-            md5: [0; 16],
-            parts: None,
-        },
-        modified_ms,
-        checksums: Vec::new(),
-        headers: Headers::default(),
-        body: Body::Extents(Vec::new()),
-    }
-}
-
 fn check_conditions(
     txn: &IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -534,7 +531,7 @@ pub(super) fn check_lock(
 
 /// Removes a version permanently. The newest remaining version becomes current, unless it is a
 /// delete marker.
-fn remove(
+pub(super) fn remove(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,
     object: ObjectPath<'_>,
@@ -593,30 +590,35 @@ fn remove_version_row(
     queue_version_release(txn, command_id, object, row)
 }
 
+/// Returns the key of the row that points to a noncurrent version, if the version needs one.
+fn pointer_key((bucket, key): ObjectPath<'_>, id: VersionId) -> Option<Vec<u8>> {
+    match id.to_ref() {
+        VersionRef::Null => Some(keys::null_version(bucket, key.as_str())),
+        VersionRef::Foreign(foreign) => Some(keys::foreign_version(bucket, key.as_str(), foreign)),
+        VersionRef::Id(_) => None,
+    }
+}
+
 fn put_noncurrent(
     txn: &mut IndexTxn<'_>,
-    (bucket, key): ObjectPath<'_>,
+    object: ObjectPath<'_>,
     row: &VersionRow,
 ) -> Result<(), TableError> {
     let id = row.attributes.id;
-    if id.is_null() {
-        rows::put(
-            txn.table,
-            Space::Objects,
-            keys::null_version(bucket, key.as_str()),
-            &id,
-        )?;
+    if let Some(pointer_key) = pointer_key(object, id) {
+        rows::put(txn.table, Space::Objects, pointer_key, &id)?;
     }
-    row.put(txn.table, keys::noncurrent(bucket, key.as_str(), id))
+    row.put(txn.table, row.row_key(object, false))
 }
 
-fn remove_noncurrent(txn: &mut IndexTxn<'_>, (bucket, key): ObjectPath<'_>, id: VersionId) {
-    if id.is_null() {
-        txn.table
-            .remove(Space::Objects, &keys::null_version(bucket, key.as_str()));
+fn remove_noncurrent(txn: &mut IndexTxn<'_>, object: ObjectPath<'_>, id: VersionId) {
+    if let Some(pointer_key) = pointer_key(object, id) {
+        txn.table.remove(Space::Objects, &pointer_key);
     }
-    txn.table
-        .remove(Space::Objects, &keys::noncurrent(bucket, key.as_str(), id));
+    txn.table.remove(
+        Space::Objects,
+        &keys::noncurrent(object.0, object.1.as_str(), id),
+    );
 }
 
 /// Queues a removed version's data, to be freed once no reader needs it. A command calls this at

@@ -89,7 +89,7 @@ fn naive_listing(
             None => None,
             Some(VersionRef::Id(marker_id)) => Some(marker_id.order),
             // If the null version is gone, all versions of the key are listed again.
-            Some(VersionRef::Null) => {
+            Some(VersionRef::Null | VersionRef::Foreign(_)) => {
                 Some(null_version_id.map_or(u64::MAX, |null_version_id| null_version_id.order))
             }
         };
@@ -189,10 +189,7 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
         );
         let manifest = manifest(version, 0, etag(1), Body::Extents(Vec::new()));
         let attributes = Attributes {
-            id: VersionId {
-                order: key_number + 1,
-                nonce: 5,
-            },
+            id: VersionId::new(key_number + 1, 5),
             is_marker: true,
             ..Attributes::default()
         };

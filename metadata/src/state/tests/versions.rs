@@ -570,6 +570,7 @@ impl Model {
             None => true,
             Some(VersionRef::Null) => candidate.attributes.id.is_null(),
             Some(VersionRef::Id(id)) => candidate.attributes.id == id,
+            Some(VersionRef::Foreign(id)) => candidate.attributes.id.foreign == Some(id),
         })
     }
 

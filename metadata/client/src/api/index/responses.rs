@@ -32,6 +32,7 @@ pub struct VersionedIndexResponse {
 
 /// The response to an [`IndexQuery`](super::IndexQuery).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant)] // The largest variant is the most frequent; a box would cost each GET an allocation.
 pub enum IndexResponse {
     /// For `Object` and `Version`; `None` if the object or version does not exist.
     Object(Option<ObjectView>),

@@ -166,6 +166,7 @@ pub struct VersionPage {
 
 /// One entry of a version listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant)] // Nearly all entries are versions.
 pub enum VersionListEntry {
     Version(VersionEntry),
     /// A common prefix, including the delimiter.

@@ -1,0 +1,156 @@
+//! The identity that a version keeps when it is copied from another store: its id, time, ETag and
+//! checksums.
+//!
+//! Like the other [attributes](crate::attributes), the identity travels with the headers of a PUT or
+//! a multipart upload. A write that carries one commits as [`IndexCommand::PlaceVersion`]. If the key
+//! already has that version, the write fails with `PreconditionFailed` and changes nothing.
+
+use crate::transfer::{Authorize, AuthorizedBucket};
+use crate::{Backend, OpError, stored_acls};
+use serde::{Deserialize, Serialize};
+use tenfour_metadata_client::api::IndexCommand;
+use tenfour_types::{
+    Attributes, Checksum, ETag, Headers, Manifest, ObjectKey, StripeRow, VersionId, VersionRef,
+};
+
+/// Internal header with the identity. Clients cannot set it, because it is not in the list of
+/// request headers that are stored with an object.
+const IDENTITY_HEADER: &str = "x-tenfour-identity";
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct VersionIdentity {
+    #[serde(with = "as_marker")]
+    pub id: VersionId,
+    /// `Last-Modified`, in milliseconds since the Unix epoch.
+    pub modified_ms: u64,
+    /// When the version became noncurrent; 0 if it is current, or if that is unknown.
+    pub replaced_ms: u64,
+    /// Replaces the computed ETag, which may differ because of encryption.
+    pub etag: Option<ETag>,
+    /// Replace the computed checksums. The caller must have verified them.
+    pub checksums: Option<Vec<Checksum>>,
+}
+
+impl VersionIdentity {
+    /// Records the identity in the headers of a new object or upload.
+    pub fn add_to_headers(&self, headers: &mut Headers) {
+        headers.0.retain(|(name, _)| name != IDENTITY_HEADER);
+        headers.0.push((
+            IDENTITY_HEADER.to_owned(),
+            serde_json::json!(self).to_string(),
+        ));
+    }
+
+    /// Returns the identity that `add_to_headers` recorded.
+    pub fn from_headers(headers: &Headers) -> Option<Self> {
+        serde_json::from_str(headers.get(IDENTITY_HEADER)?).ok()
+    }
+
+    /// Builds the command that commits a version with this identity. The bucket's default retention
+    /// does not apply: a copy has the retention of its original.
+    pub fn to_command(
+        &self,
+        bucket: &AuthorizedBucket,
+        key: ObjectKey,
+        mut manifest: Manifest,
+        mut attributes: Attributes,
+        stripes: Vec<StripeRow>,
+    ) -> IndexCommand {
+        manifest
+            .headers
+            .0
+            .retain(|(name, _)| name != IDENTITY_HEADER);
+        manifest.modified_ms = self.modified_ms;
+        manifest.etag = self.etag.unwrap_or(manifest.etag);
+        if let Some(checksums) = &self.checksums {
+            manifest.checksums.clone_from(checksums);
+        }
+        (attributes.id, attributes.replaced_ms) = (self.id, self.replaced_ms);
+        stored_acls::assign_owner(
+            &mut attributes,
+            &bucket.bucket,
+            &bucket.settings,
+            bucket.writer.as_deref(),
+        );
+        IndexCommand::PlaceVersion {
+            bucket: bucket.id,
+            key,
+            manifest,
+            stripes,
+            attributes,
+        }
+    }
+
+    /// Commits a delete marker with this identity. Returns `false` if the key already has it.
+    pub async fn place_marker(
+        &self,
+        backend: &dyn Backend,
+        authorizer: &dyn Authorize,
+        key: &ObjectKey,
+    ) -> Result<bool, OpError> {
+        let build_command = |bucket: &AuthorizedBucket, command_id| IndexCommand::PlaceVersion {
+            bucket: bucket.id,
+            key: key.clone(),
+            manifest: Manifest::delete_marker(command_id, self.modified_ms),
+            stripes: Vec::new(),
+            attributes: Attributes {
+                id: self.id,
+                is_marker: true,
+                replaced_ms: self.replaced_ms,
+                ..Attributes::default()
+            },
+        };
+        match backend.commit(authorizer, key, &build_command).await {
+            Ok(_) => Ok(true),
+            Err(OpError::PreconditionFailed) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Serializes a version id as text, because its own encoding is made for postcard.
+mod as_marker {
+    use super::{VersionId, VersionRef};
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        id: &VersionId,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&id.to_marker())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<VersionId, D::Error> {
+        match String::deserialize(deserializer)?.parse() {
+            Ok(VersionRef::Id(id)) => Ok(id),
+            _ => Err(D::Error::custom("expected a version id with its position")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_types::ForeignId;
+
+    #[test]
+    fn identity_round_trips_through_headers() {
+        for id in [
+            VersionId::new(7, u64::MAX),
+            VersionId::imported(9, ForeignId::NULL),
+        ] {
+            let identity = VersionIdentity {
+                id,
+                modified_ms: 5,
+                ..VersionIdentity::default()
+            };
+            let mut headers = Headers::default();
+            identity.add_to_headers(&mut headers);
+            assert_eq!(VersionIdentity::from_headers(&headers), Some(identity));
+        }
+        assert!(!crate::headers::is_stored(IDENTITY_HEADER));
+    }
+}

@@ -1,0 +1,360 @@
+//! Version ids: this cluster's own, and those that imported versions keep from another store.
+
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::cmp::{Ordering, Reverse};
+use std::fmt;
+use std::str::FromStr;
+use thiserror::Error;
+
+const NULL_VERSION_ID: &str = "null";
+/// Separates the position of an imported version from its foreign id in a listing marker.
+const MARKER_SEPARATOR: char = '~';
+/// Set in the encoded `order` if a foreign id follows. postcard encodes a `u128` without this bit
+/// exactly like a `u64`, so all other ids have the encoding of earlier levels.
+const FOREIGN_FLAG: u128 = 1 << 64;
+
+/// Identifies a version of a key. Clients see 32 hexadecimal digits, the foreign id of an imported
+/// version, or `null` for the version written while versioning was not enabled.
+///
+/// Invariant: newer versions compare greater, and a key has at most one null version. Imported
+/// versions are older than all others, so a client's write wins whenever they arrive.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct VersionId {
+    /// Increases with each version of the key. Imported versions are numbered separately.
+    pub order: u64,
+    /// Random, to make ids unguessable; 0 for the null version.
+    pub nonce: u64,
+    /// The id in the store from which the version was imported.
+    pub foreign: Option<ForeignId>,
+}
+
+impl VersionId {
+    /// Returns the id of a version that was not imported.
+    pub const fn new(order: u64, nonce: u64) -> Self {
+        Self {
+            order,
+            nonce,
+            foreign: None,
+        }
+    }
+
+    /// Returns the id of an imported version.
+    pub fn imported(order: u64, foreign: ForeignId) -> Self {
+        Self {
+            order,
+            nonce: u64::from(foreign != ForeignId::NULL),
+            foreign: Some(foreign),
+        }
+    }
+
+    /// Returns whether this is the null version.
+    pub const fn is_null(self) -> bool {
+        self.nonce == 0
+    }
+
+    /// Returns the version's place in its key's history; newer versions have a greater one.
+    pub const fn rank(self) -> (bool, u64) {
+        (self.foreign.is_none(), self.order)
+    }
+
+    /// Returns the reference by which clients name this version.
+    pub const fn to_ref(self) -> VersionRef {
+        match self.foreign {
+            _ if self.is_null() => VersionRef::Null,
+            Some(foreign) => VersionRef::Foreign(foreign),
+            None => VersionRef::Id(self),
+        }
+    }
+
+    /// Formats the id as a pagination marker for version listings. Unlike `Display`, always
+    /// includes the version's position, and parses back to exactly this id.
+    pub fn to_marker(self) -> String {
+        let position = format!("{:016x}{:016x}", self.order, self.nonce);
+        match self.foreign {
+            None => position,
+            Some(foreign) => format!("{position}{MARKER_SEPARATOR}{foreign}"),
+        }
+    }
+}
+
+impl Ord for VersionId {
+    /// Breaks ties as the metadata's row keys do.
+    fn cmp(&self, other: &Self) -> Ordering {
+        let sort_key = |id: &Self| (id.rank(), Reverse((id.nonce, id.foreign)));
+        sort_key(self).cmp(&sort_key(other))
+    }
+}
+
+impl PartialOrd for VersionId {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl fmt::Display for VersionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.foreign {
+            _ if self.is_null() => f.write_str(NULL_VERSION_ID),
+            Some(foreign) => f.write_str(foreign.as_str()),
+            None => f.write_str(&self.to_marker()),
+        }
+    }
+}
+
+impl Serialize for VersionId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.foreign {
+            None => (self.order, self.nonce).serialize(serializer),
+            Some(foreign) => {
+                (u128::from(self.order) | FOREIGN_FLAG, self.nonce, foreign).serialize(serializer)
+            }
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for VersionId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_tuple(3, VersionIdVisitor)
+    }
+}
+
+struct VersionIdVisitor;
+
+impl<'de> Visitor<'de> for VersionIdVisitor {
+    type Value = VersionId;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a version id")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<VersionId, A::Error> {
+        let invalid_id = || A::Error::custom(VersionIdError);
+        let flagged_order: u128 = fields.next_element()?.ok_or_else(invalid_id)?;
+        let order = u64::try_from(flagged_order & !FOREIGN_FLAG).map_err(|_| invalid_id())?;
+        let nonce = fields.next_element()?.ok_or_else(invalid_id)?;
+        let foreign = match flagged_order & FOREIGN_FLAG {
+            0 => None,
+            _ => Some(fields.next_element()?.ok_or_else(invalid_id)?),
+        };
+        Ok(VersionId {
+            order,
+            nonce,
+            foreign,
+        })
+    }
+}
+
+/// A version id that another S3 store assigned: `null`, or 16 to 46 URL-safe characters. That covers
+/// MinIO's UUIDs and the ids of Amazon S3 and Ceph.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ForeignId([u8; Self::BYTES_MAX]);
+
+impl ForeignId {
+    const BYTES_MIN: usize = 16;
+    const BYTES_MAX: usize = 46;
+    /// The id of the other store's null version.
+    pub const NULL: Self = Self::padded(NULL_VERSION_ID);
+
+    /// Pads a text of at most `BYTES_MAX` bytes with zeros.
+    const fn padded(text: &str) -> Self {
+        let mut bytes = [0; Self::BYTES_MAX];
+        bytes
+            .split_at_mut(text.len())
+            .0
+            .copy_from_slice(text.as_bytes());
+        Self(bytes)
+    }
+
+    pub fn as_str(&self) -> &str {
+        std::str::from_utf8(&self.0)
+            .unwrap_or_default()
+            .trim_end_matches('\0')
+    }
+}
+
+impl FromStr for ForeignId {
+    type Err = VersionIdError;
+
+    fn from_str(text: &str) -> Result<Self, VersionIdError> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        let is_valid = text == NULL_VERSION_ID
+            || ((Self::BYTES_MIN..=Self::BYTES_MAX).contains(&text.len())
+                && text.bytes().all(is_allowed));
+        is_valid.then(|| Self::padded(text)).ok_or(VersionIdError)
+    }
+}
+
+impl TryFrom<String> for ForeignId {
+    type Error = VersionIdError;
+
+    fn try_from(text: String) -> Result<Self, VersionIdError> {
+        text.parse()
+    }
+}
+
+impl From<ForeignId> for String {
+    fn from(id: ForeignId) -> Self {
+        id.as_str().to_owned()
+    }
+}
+
+impl fmt::Display for ForeignId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl fmt::Debug for ForeignId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.as_str())
+    }
+}
+
+/// A version id as given by a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VersionRef {
+    /// The key's null version, whatever its `order`.
+    Null,
+    Id(VersionId),
+    /// An imported version, whatever its `order`.
+    Foreign(ForeignId),
+}
+
+impl VersionRef {
+    /// Returns the foreign id that this reference may stand for. The ids of another tenfour cluster
+    /// look like this cluster's own.
+    pub fn to_foreign(self) -> Option<ForeignId> {
+        match self {
+            Self::Null => None,
+            Self::Id(id) => id.to_marker().parse().ok(),
+            Self::Foreign(foreign) => Some(foreign),
+        }
+    }
+
+    /// Returns whether this reference names the version `id`.
+    pub fn matches(self, id: VersionId) -> bool {
+        match self {
+            Self::Null => id.is_null(),
+            _ => self == Self::Id(id) || (id.foreign.is_some() && id.foreign == self.to_foreign()),
+        }
+    }
+
+    /// Returns whether the encoding contains a foreign id, which earlier levels cannot decode.
+    pub const fn is_foreign(self) -> bool {
+        matches!(
+            self,
+            Self::Foreign(_)
+                | Self::Id(VersionId {
+                    foreign: Some(_),
+                    ..
+                })
+        )
+    }
+}
+
+impl fmt::Display for VersionRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Null => f.write_str(NULL_VERSION_ID),
+            Self::Id(id) => id.fmt(f),
+            Self::Foreign(foreign) => foreign.fmt(f),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[error("a version id must be `null` or an id from an earlier response")]
+pub struct VersionIdError;
+
+impl FromStr for VersionRef {
+    type Err = VersionIdError;
+
+    fn from_str(text: &str) -> Result<Self, VersionIdError> {
+        if text == NULL_VERSION_ID {
+            return Ok(Self::Null);
+        }
+        if let Some((position, foreign)) = text.split_once(MARKER_SEPARATOR) {
+            let order = parse_position(position).ok_or(VersionIdError)?.order;
+            return Ok(Self::Id(VersionId::imported(order, foreign.parse()?)));
+        }
+        parse_position(text).map_or_else(|| text.parse().map(Self::Foreign), |id| Ok(Self::Id(id)))
+    }
+}
+
+/// Parses 32 lower-case hexadecimal digits.
+fn parse_position(text: &str) -> Option<VersionId> {
+    let is_valid = text.len() == 32
+        && text
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let (order, nonce) = text.split_at_checked(16).filter(|_| is_valid)?;
+    let parse_hex = |digits| u64::from_str_radix(digits, 16).ok();
+    Some(VersionId::new(parse_hex(order)?, parse_hex(nonce)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UUID: &str = "0b1d9f0e-6c1a-4a52-9d57-3f1c2e7a8b90";
+
+    #[test]
+    fn version_ids_round_trip() {
+        let id = VersionId::new(7, u64::MAX);
+        assert_eq!(id.to_string(), "0000000000000007ffffffffffffffff");
+        assert_eq!(id.to_string().parse(), Ok(VersionRef::Id(id)));
+        let null_version = VersionId::new(9, 0);
+        assert_eq!(null_version.to_string(), "null");
+        assert_eq!("null".parse(), Ok(VersionRef::Null));
+        assert_eq!(
+            null_version.to_marker().parse(),
+            Ok(VersionRef::Id(null_version))
+        );
+        for invalid_id in [
+            "",
+            "Null",
+            "7",
+            "7~null",
+            &"g".repeat(47),
+            &"é".repeat(16),
+            &"+".repeat(32),
+        ] {
+            assert_eq!(
+                invalid_id.parse::<VersionRef>(),
+                Err(VersionIdError),
+                "{invalid_id}"
+            );
+        }
+    }
+
+    #[test]
+    fn imported_versions_keep_their_ids_and_are_older_than_all_others() {
+        for text in [UUID, "null", "0000000000000007ffffffffffffffff"] {
+            let id = VersionId::imported(u64::MAX, text.parse().unwrap());
+            assert_eq!(id.to_string(), text);
+            assert!(text.parse::<VersionRef>().unwrap().matches(id), "{text}");
+            assert_eq!(id.to_marker().parse(), Ok(VersionRef::Id(id)));
+            assert!(id < VersionId::default());
+        }
+    }
+
+    #[test]
+    fn only_imported_ids_have_a_new_encoding() {
+        let own_id = VersionId::new(u64::MAX, 300);
+        assert_eq!(
+            postcard::to_stdvec(&own_id),
+            postcard::to_stdvec(&(u64::MAX, 300_u64))
+        );
+        let ids = [
+            own_id,
+            VersionId::imported(5, UUID.parse().unwrap()),
+            own_id,
+        ];
+        assert_eq!(
+            postcard::from_bytes(&postcard::to_stdvec(&ids).unwrap()),
+            Ok(ids)
+        );
+    }
+}
