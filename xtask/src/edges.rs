@@ -27,7 +27,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("node", "types erasure placement rdma metadata-client"),
     ("kms", "types access encryption metadata-client outbound"),
     ("ops", "types access encryption erasure rdma metadata-client outbound kms"),
-    ("gateway", "types access encryption erasure rdma metadata-client outbound kms placement ops"),
+    ("remote", "types access encryption erasure rdma metadata-client outbound kms ops"),
+    ("gateway", "types access encryption erasure rdma metadata-client outbound kms placement ops remote"),
     ("api-rdma", "types access encryption erasure rdma metadata-client outbound kms ops"),
     ("s3", "types access encryption erasure rdma metadata-client outbound kms ops api-rdma"),
     ("admin", "types access encryption erasure rdma metadata-client outbound kms ops s3 report console"),
@@ -35,12 +36,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("c", "types rdma client"),
     ("python", "types rdma client"),
     ("daemon", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
-         report node ops gateway api-rdma s3 admin"),
+         report node ops remote gateway api-rdma s3 admin"),
     ("doctor", "types rdma metadata-client report node daemon"),
     ("bench", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
-         report ops gateway client daemon"),
+         report ops remote gateway client daemon"),
     ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
-         report node ops gateway api-rdma s3 admin client daemon doctor bench"),
+         report node ops remote gateway api-rdma s3 admin client daemon doctor bench"),
     ("chaos", "types erasure placement rdma metadata-client metadata report node ops gateway client \
          daemon bench"),
     ("sim-kernel", ""),
@@ -61,7 +62,9 @@ const RESTRICTED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "hyper",
-        &["outbound", "kms", "s3", "admin", "client", "daemon", "cli"],
+        &[
+            "outbound", "kms", "remote", "s3", "admin", "client", "daemon", "cli",
+        ],
     ),
     ("pyo3", &["python"]),
 ];

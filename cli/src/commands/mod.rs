@@ -7,6 +7,7 @@ pub mod generate;
 mod hosts;
 pub mod join;
 pub mod operation;
+pub mod remotes;
 pub mod session;
 pub mod status;
 pub mod support;

@@ -16,7 +16,7 @@ use crate::tls_client::{self, TlsClientError};
 use bytes::Bytes;
 use connector::{Connector, root_cause};
 use http_body_util::Full;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::header::PROXY_AUTHORIZATION;
 use hyper::{Request, Response, Uri};
 use hyper_rustls::HttpsConnector;
@@ -45,13 +45,20 @@ pub struct Options<'a> {
     pub connect_timeout: Option<Duration>,
 }
 
-/// A pool of HTTP/1.1 connections.
-pub struct HttpClient {
+/// A client for requests whose bodies are in memory.
+pub type HttpClient = PooledClient<Full<Bytes>>;
+
+/// A pool of HTTP/1.1 connections, for request bodies of type `B`.
+pub struct PooledClient<B> {
     connector: Connector,
-    pool: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    pool: Client<HttpsConnector<Connector>, B>,
 }
 
-impl HttpClient {
+impl<B> PooledClient<B>
+where
+    B: Body<Data = Bytes> + Send + Unpin + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
     /// Creates a client, blocking while it reads the CA certificates. Connections are opened on
     /// demand.
     pub fn new(options: Options<'_>) -> Result<Self, TlsClientError> {
@@ -78,10 +85,7 @@ impl HttpClient {
     }
 
     /// Sends a request with an absolute URL.
-    pub async fn send(
-        &self,
-        mut request: Request<Full<Bytes>>,
-    ) -> Result<Response<Incoming>, RequestError> {
+    pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, RequestError> {
         // Send proxy credentials only on forwarded requests. Inside a tunnel, the header would
         // reveal the proxy's password to the destination server.
         if !self.connector.needs_tunnel(request.uri())

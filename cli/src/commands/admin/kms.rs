@@ -118,7 +118,7 @@ pub enum KmsCommand {
 }
 
 impl MasterKeyArguments {
-    pub(super) fn load(&self, session: &Session) -> Result<KeysConfig> {
+    pub(crate) fn load(&self, session: &Session) -> Result<KeysConfig> {
         session.keys_config(self.master_key_file.as_deref())
     }
 }

@@ -28,7 +28,7 @@ mod users;
 
 pub use buckets::BucketCommand;
 pub use gateways::GatewayCommand;
-pub use kms::KmsCommand;
+pub use kms::{KmsCommand, MasterKeyArguments};
 pub use nodes::NodeCommand;
 pub use quotas::{QuotaCommand, UsageArguments};
 pub use replicas::ReplicaCommand;

@@ -1,6 +1,7 @@
 //! The command line of `status`, `top` and `admin`, from which the admin API is derived too.
 
 use crate::commands::admin::{self, AdminCommand};
+use crate::commands::remotes::{self, RemoteCommand};
 use crate::commands::session::Session;
 use crate::commands::status::{self, StatusArguments};
 use crate::commands::top::{self, TopArguments};
@@ -64,12 +65,20 @@ pub enum Operation {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
+    /// Manage the S3 endpoints that buckets are imported from or replicated to.
+    Remote {
+        #[command(subcommand)]
+        command: RemoteCommand,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
 }
 
 impl Operation {
     pub(super) fn connection(&self) -> &ConnectionArguments {
         let (Self::Status { connection, .. }
         | Self::Top { connection, .. }
+        | Self::Remote { connection, .. }
         | Self::Admin { connection, .. }) = self;
         connection
     }
@@ -89,7 +98,7 @@ impl Operation {
         match self {
             Self::Status { arguments, .. } => arguments.watch.then_some(WATCH_INTERVAL),
             Self::Top { arguments, .. } => (!arguments.once).then_some(Duration::ZERO),
-            Self::Admin { .. } => None,
+            _ => None,
         }
     }
 
@@ -103,6 +112,7 @@ impl Operation {
         let result = match self {
             Self::Status { arguments, .. } => status::run(session, arguments).await,
             Self::Top { arguments, .. } => top::run(session, arguments).await,
+            Self::Remote { command, .. } => Box::pin(remotes::run(session, command)).await,
             Self::Admin { command, .. } => Box::pin(admin::run(session, *command)).await,
         };
         session.finish(result.is_ok());

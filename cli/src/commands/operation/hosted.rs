@@ -22,7 +22,11 @@ const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
     let words: Vec<&str> = name.split('/').collect();
     let ["admin", ref admin_words @ ..] = words[..] else {
-        return matches!(name, "status" | "top").then_some(GET_CLUSTER);
+        return match words[..] {
+            ["status" | "top"] | ["remote", "list"] => Some(GET_CLUSTER),
+            ["remote", _] => Some("tenfour:ManageRemotes"),
+            _ => None,
+        };
     };
     Some(match admin_words {
         ["user", _] => "tenfour:ManageUsers",

@@ -1,0 +1,157 @@
+//! `tenfour remote`: manages the S3 endpoints that buckets are imported from or replicated to.
+
+use super::admin::MasterKeyArguments;
+use super::session::{Session, noteln, outln};
+use anyhow::{Context, Result, bail};
+use serde_json::json;
+use std::path::PathBuf;
+use tenfour_kms::KeyManager;
+use tenfour_remote::client::{Endpoint, Method, RemoteClient, RemoteError};
+use tenfour_remote::remotes::Remote;
+use tenfour_types::level::REMOTES_LEVEL;
+
+/// Subcommands of `tenfour remote`.
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum RemoteCommand {
+    /// Add an S3 endpoint. Its credentials are checked, and stored encrypted.
+    Add(Box<AddArguments>),
+    /// List the remotes, and the buckets that use them.
+    List,
+    /// Remove a remote that no bucket uses.
+    Remove {
+        /// Name of the remote.
+        name: String,
+    },
+}
+
+/// Options of `tenfour remote add`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct AddArguments {
+    /// Name of the remote: lower-case letters, digits and `-`.
+    name: String,
+    /// URL of the endpoint, such as https://minio.example.com:9000.
+    #[allow(rustdoc::bare_urls)]
+    url: String,
+    /// Access key at the remote.
+    #[arg(long, value_name = "KEY")]
+    access_key: String,
+    /// Secret key at the remote. Prefer the environment variable, which other users cannot see.
+    #[arg(
+        long,
+        value_name = "SECRET",
+        env = "TENFOUR_REMOTE_SECRET_KEY",
+        hide_env_values = true
+    )]
+    secret_key: String,
+    /// Region for which requests are signed.
+    #[arg(long, default_value = "us-east-1")]
+    region: String,
+    /// Put the bucket in the host name instead of the path.
+    #[arg(long)]
+    virtual_hosted: bool,
+    /// PEM certificates to trust for the remote, at this path on every gateway [default: the
+    /// system's].
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Replace an existing remote, for example to rotate its credentials.
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    master_keys: MasterKeyArguments,
+}
+
+pub async fn run(session: &Session, command: RemoteCommand) -> Result<()> {
+    match command {
+        RemoteCommand::Add(arguments) => add(session, *arguments).await,
+        RemoteCommand::List => list(session).await,
+        RemoteCommand::Remove { name } => remove(session, &name).await,
+    }
+}
+
+async fn add(session: &Session, arguments: AddArguments) -> Result<()> {
+    let (name, metadata) = (&arguments.name, session.metadata().await?);
+    if metadata.refresh_level().await?.level < REMOTES_LEVEL {
+        bail!(
+            "remotes need feature level {REMOTES_LEVEL}: finish the upgrade first (see `tenfour admin level`)"
+        );
+    }
+    let config = metadata.refresh_config().await?;
+    if Remote::find(&config, name).is_some() && !arguments.replace {
+        bail!("the remote {name:?} already exists; pass --replace to change it");
+    }
+    let endpoint = Endpoint {
+        is_virtual_hosted: arguments.virtual_hosted,
+        ca_file: arguments
+            .ca_file
+            .as_deref()
+            .map(std::path::absolute)
+            .transpose()?,
+        ..Endpoint::new(&arguments.url, &arguments.region, &arguments.access_key)?
+    };
+    let keys = KeyManager::for_cluster(metadata.clone(), arguments.master_keys.load(session)?)?;
+    let remote = Remote::new(name, endpoint, &arguments.secret_key, &keys, &config).await?;
+    let url = &remote.endpoint.url;
+    check_credentials(&remote.connect(&keys, &config).await?)
+        .await
+        .with_context(|| format!("failed to sign in to {url}"))?;
+    remote.save(&metadata).await?;
+    if url.starts_with("http:") {
+        noteln!(
+            session,
+            "warning: {url} does not use TLS, so objects cross the network unencrypted"
+        );
+    }
+    outln!(session, "added the remote {name} ({url})");
+    session.set_result(json!({ "name": name, "url": url }));
+    Ok(())
+}
+
+async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
+    match client.request(Method::GET, "", "").send().await {
+        // The credentials are valid, but limited to some buckets.
+        Err(RemoteError::Status { code, .. }) if code == "AccessDenied" => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+async fn list(session: &Session) -> Result<()> {
+    let config = session.metadata().await?.refresh_config().await?;
+    let (mut rows, mut entries) = (Vec::new(), Vec::new());
+    for remote in Remote::list(&config) {
+        let buckets: Vec<String> = remote
+            .linked_buckets(&config)
+            .into_iter()
+            .map(String::from)
+            .collect();
+        let Endpoint {
+            url,
+            region,
+            access_key,
+            ..
+        } = remote.endpoint;
+        entries.push(json!({ "name": remote.name, "url": url, "region": region, "access_key": access_key, "buckets": buckets }));
+        rows.push(vec![
+            remote.name,
+            url,
+            region,
+            access_key,
+            buckets.join(", "),
+        ]);
+    }
+    session.table(&["NAME", "URL", "REGION", "ACCESS KEY", "BUCKETS"], &rows);
+    session.set_result(json!({ "remotes": entries }));
+    Ok(())
+}
+
+async fn remove(session: &Session, name: &str) -> Result<()> {
+    let metadata = session.metadata().await?;
+    let config = metadata.refresh_config().await?;
+    let remote = Remote::find(&config, name)
+        .with_context(|| format!("there is no remote named {name:?}"))?;
+    if let Some(bucket) = remote.linked_buckets(&config).first() {
+        bail!("the bucket {bucket} uses the remote {name}: end its import or replication first");
+    }
+    remote.remove(&metadata).await?;
+    outln!(session, "removed the remote {name}");
+    Ok(())
+}

@@ -1,0 +1,407 @@
+//! A streaming S3 client for a remote. It signs requests and bounds every wait; callers decide what
+//! to retry.
+
+mod listing;
+mod object;
+
+pub use listing::{ListQuery, ListedVersion, Listing};
+pub use object::ObjectHead;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::Uri;
+use hyper::body::{Frame, Incoming};
+use hyper::header::HeaderValue;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::time::Duration;
+use tenfour_kms::KeyError;
+use tenfour_outbound::http_client::{Options, PooledClient};
+use tenfour_types::sigv4::{self, CanonicalRequest, Signer};
+use tenfour_types::xml::element_text;
+use thiserror::Error;
+use time::macros::format_description;
+use tokio::time::timeout;
+use zeroize::Zeroizing;
+
+pub use hyper::{HeaderMap, Method};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum wait for a response's headers, and for each chunk of its body.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The wait for a response is extended by the time that its request's body takes at this rate.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// Maximum size of a document: 1,000 listed keys of 1,024 percent-encoded bytes fit.
+const DOCUMENT_BYTES_MAX: usize = 8 << 20;
+/// Maximum length of a remote's error text that is passed on.
+const ERROR_CHARS_MAX: usize = 300;
+const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
+
+/// Why a request to a remote failed.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum RemoteError {
+    #[error("{0}")]
+    Configuration(String),
+    #[error("failed to encrypt or decrypt the remote's secret key: {0}")]
+    Key(#[from] KeyError),
+    /// The connection failed or timed out. The request may have taken effect.
+    #[error("the remote is unreachable: {0}")]
+    Unreachable(String),
+    /// `code` is empty if the response has no body, as for HEAD.
+    #[error("the remote responded with {status} {code}: {message}")]
+    Status {
+        status: u16,
+        code: String,
+        message: String,
+    },
+    #[error("invalid response from the remote: {0}")]
+    InvalidResponse(String),
+}
+
+impl RemoteError {
+    /// Whether the same request may succeed later without an operator's help.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Unreachable(_) | Self::Key(KeyError::Unavailable(_)) => true,
+            Self::Status { status, .. } => matches!(status, 408 | 429 | 500 | 502..),
+            _ => false,
+        }
+    }
+
+    /// Returns the HTTP status, if the remote responded with an error.
+    pub fn status(&self) -> Option<u16> {
+        match self {
+            Self::Status { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+}
+
+/// The address of a remote, and the identity with which it is used.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// Scheme and authority, without a trailing slash.
+    pub url: String,
+    pub region: String,
+    pub access_key: String,
+    /// Whether the bucket is part of the host name instead of the path.
+    pub is_virtual_hosted: bool,
+    /// PEM certificates that replace the system's roots, at this path on every gateway.
+    pub ca_file: Option<PathBuf>,
+}
+
+impl Endpoint {
+    /// Validates the URL. Requests are path-style, and trust the system's certificates.
+    pub fn new(url: &str, region: &str, access_key: &str) -> Result<Self, RemoteError> {
+        let url = url.trim_end_matches('/');
+        let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
+            matches!(uri.scheme_str(), Some("http" | "https"))
+                && uri.path() == "/"
+                && !url.contains(['@', '?', '#'])
+        });
+        if !is_valid {
+            return Err(RemoteError::Configuration(
+                "invalid URL: expected http://HOST[:PORT] or https://HOST[:PORT], without credentials or a bucket".to_owned(),
+            ));
+        }
+        Ok(Self {
+            url: url.to_owned(),
+            region: region.to_owned(),
+            access_key: access_key.to_owned(),
+            is_virtual_hosted: false,
+            ca_file: None,
+        })
+    }
+}
+
+pub struct RemoteClient {
+    endpoint: Endpoint,
+    secret_key: Zeroizing<String>,
+    http: PooledClient<RequestBody>,
+}
+
+impl RemoteClient {
+    /// Creates a client. Connections are opened on demand.
+    pub fn new(endpoint: Endpoint, secret_key: &str) -> Result<Self, RemoteError> {
+        let options = Options {
+            ca_file: endpoint.ca_file.as_deref(),
+            addresses: None,
+            connect_timeout: Some(CONNECT_TIMEOUT),
+        };
+        let http = PooledClient::new(options)
+            .map_err(|error| RemoteError::Configuration(error.to_string()))?;
+        Ok(Self {
+            endpoint,
+            secret_key: Zeroizing::new(secret_key.to_owned()),
+            http,
+        })
+    }
+
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    /// Starts a request for an object. `key` is empty for a bucket, and `bucket` too for the service.
+    pub fn request(&self, method: Method, bucket: &str, key: &str) -> Request<'_> {
+        let (scheme, authority) = self.endpoint.url.split_once("://").unwrap_or_default();
+        let (host, path) = match (bucket, key) {
+            ("", _) => (authority.to_owned(), "/".to_owned()),
+            _ if self.endpoint.is_virtual_hosted => {
+                (format!("{bucket}.{authority}"), format!("/{key}"))
+            }
+            (_, "") => (authority.to_owned(), format!("/{bucket}")),
+            _ => (authority.to_owned(), format!("/{bucket}/{key}")),
+        };
+        Request {
+            client: self,
+            method,
+            origin: format!("{scheme}://{host}"),
+            path: sigv4::encode_path(&path),
+            query: Vec::new(),
+            headers: vec![("host".to_owned(), host)],
+            body: full_body(Bytes::new()),
+            body_bytes: 0,
+            payload_hash: sigv4::sha256_hex(b""),
+        }
+    }
+}
+
+/// A request that is not yet signed.
+#[must_use]
+pub struct Request<'a> {
+    client: &'a RemoteClient,
+    method: Method,
+    origin: String,
+    path: String,
+    query: Vec<(String, String)>,
+    headers: Vec<(String, String)>,
+    body: RequestBody,
+    body_bytes: u64,
+    payload_hash: String,
+}
+
+impl Request<'_> {
+    /// Adds a query parameter. A subresource has an empty value.
+    pub fn query(mut self, name: &str, value: &str) -> Self {
+        self.query.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// Adds a query parameter if there is a value.
+    pub fn optional_query(self, name: &str, value: Option<&str>) -> Self {
+        match value {
+            Some(value) => self.query(name, value),
+            None => self,
+        }
+    }
+
+    /// Adds a signed header. Each name may be added once.
+    pub fn header(mut self, name: &str, value: &str) -> Self {
+        self.headers
+            .push((name.to_ascii_lowercase(), value.to_owned()));
+        self
+    }
+
+    /// Sets a body that the signature covers.
+    pub fn body(mut self, bytes: impl Into<Bytes>) -> Self {
+        let bytes = bytes.into();
+        (self.payload_hash, self.body_bytes) = (sigv4::sha256_hex(&bytes), bytes.len() as u64);
+        self.body = full_body(bytes);
+        self
+    }
+
+    /// Sets a body of exactly `size` bytes, which the signature does not cover. If the stream fails,
+    /// the connection is closed, so the remote stores nothing.
+    pub fn stream<E: Into<BoxError>>(
+        mut self,
+        size: u64,
+        chunks: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
+    ) -> Self {
+        let frames = chunks.map(|chunk| chunk.map(Frame::data).map_err(Into::into));
+        (self.payload_hash, self.body_bytes) = (UNSIGNED_PAYLOAD.to_owned(), size);
+        self.body = UnsyncBoxBody::new(StreamBody::new(frames));
+        self
+    }
+
+    /// Sends the request. Any status but 2xx is an error.
+    pub async fn send(self) -> Result<Response, RemoteError> {
+        let response = self.send_unchecked().await?;
+        if (200..300).contains(&response.status) {
+            return Ok(response);
+        }
+        Err(response.into_error().await)
+    }
+
+    /// Sends the request, and returns the response whatever its status.
+    pub async fn send_unchecked(self) -> Result<Response, RemoteError> {
+        let max_wait =
+            IDLE_TIMEOUT + Duration::from_secs(self.body_bytes / UPLOAD_BYTES_PER_SECOND_MIN);
+        let client = self.client;
+        let response = timeout(max_wait, client.http.send(self.sign()?))
+            .await
+            .map_err(|_| timeout_error())?
+            .map_err(|error| RemoteError::Unreachable(error.to_string()))?;
+        let (head, body) = response.into_parts();
+        Ok(Response {
+            status: head.status.as_u16(),
+            headers: head.headers,
+            body,
+        })
+    }
+
+    fn sign(mut self) -> Result<hyper::Request<RequestBody>, RemoteError> {
+        let timestamp = time::OffsetDateTime::now_utc()
+            .format(format_description!(
+                "[year][month][day]T[hour][minute][second]Z"
+            ))
+            .unwrap_or_default();
+        self.headers
+            .push(("x-amz-date".to_owned(), timestamp.clone()));
+        self.headers
+            .push(("x-amz-content-sha256".to_owned(), self.payload_hash.clone()));
+        self.headers.sort_unstable();
+        let normalized_values: Vec<String> = self
+            .headers
+            .iter()
+            .map(|(_, value)| value.split_ascii_whitespace().collect::<Vec<_>>().join(" "))
+            .collect();
+        let signed_headers: Vec<(&str, &str)> = self
+            .headers
+            .iter()
+            .zip(&normalized_values)
+            .map(|((name, _), value)| (name.as_str(), value.as_str()))
+            .collect();
+        let query = sigv4::canonical_query(
+            self.query
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.as_str())),
+        );
+        let signer = Signer {
+            access_key: &self.client.endpoint.access_key,
+            secret_key: &self.client.secret_key,
+            region: &self.client.endpoint.region,
+            service: "s3",
+        };
+        let canonical_request = CanonicalRequest {
+            method: self.method.as_str(),
+            path: &self.path,
+            query: &query,
+            headers: &signed_headers,
+            payload_hash: &self.payload_hash,
+        };
+        let separator = if query.is_empty() { "" } else { "?" };
+        let mut builder = hyper::Request::builder()
+            .method(&self.method)
+            .uri(format!("{}{}{separator}{query}", self.origin, self.path))
+            .header(
+                "authorization",
+                signer.authorization(&canonical_request, &timestamp),
+            );
+        if matches!(self.method, Method::PUT | Method::POST) {
+            builder = builder.header("content-length", HeaderValue::from(self.body_bytes));
+        }
+        for (name, value) in &self.headers {
+            builder = builder.header(name, value.as_bytes());
+        }
+        builder.body(self.body).map_err(|error| {
+            RemoteError::Configuration(format!("failed to build a request to the remote: {error}"))
+        })
+    }
+}
+
+/// A response whose body has not been read yet.
+pub struct Response {
+    pub status: u16,
+    pub headers: HeaderMap,
+    body: Incoming,
+}
+
+impl Response {
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// Returns the next chunk of the body, or `None` at its end. A truncated body is an error.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, RemoteError> {
+        while let Some(frame) = timeout(IDLE_TIMEOUT, self.body.frame())
+            .await
+            .map_err(|_| timeout_error())?
+        {
+            let frame = frame.map_err(|error| RemoteError::Unreachable(error.to_string()))?;
+            if let Ok(chunk) = frame.into_data() {
+                return Ok(Some(chunk));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the body as a document.
+    pub async fn text(mut self) -> Result<String, RemoteError> {
+        let mut bytes = Vec::new();
+        while let Some(chunk) = self.next_chunk().await? {
+            bytes.extend_from_slice(&chunk);
+            if bytes.len() > DOCUMENT_BYTES_MAX {
+                return Err(invalid_response("the document is too large"));
+            }
+        }
+        String::from_utf8(bytes).map_err(|_| invalid_response("the document is not UTF-8"))
+    }
+
+    /// Reads the body as an S3 error.
+    pub async fn into_error(self) -> RemoteError {
+        let status = self.status;
+        let xml = self.text().await.unwrap_or_default();
+        let [code, message] = ["Code", "Message"].map(|name| {
+            let text = element_text(&xml, name).unwrap_or_default();
+            text.chars()
+                .filter(|character| !character.is_control())
+                .take(ERROR_CHARS_MAX)
+                .collect()
+        });
+        RemoteError::Status {
+            status,
+            code,
+            message,
+        }
+    }
+}
+
+fn full_body(bytes: Bytes) -> RequestBody {
+    Full::new(bytes).map_err(BoxError::from).boxed_unsync()
+}
+
+fn timeout_error() -> RemoteError {
+    RemoteError::Unreachable("timed out waiting for a response".to_owned())
+}
+
+fn invalid_response(reason: &str) -> RemoteError {
+    RemoteError::InvalidResponse(reason.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_is_only_a_scheme_and_a_host() {
+        let parse = |url| Endpoint::new(url, "us-east-1", "key").map(|endpoint| endpoint.url);
+        assert_eq!(
+            parse("https://s3.example:9000/").unwrap(),
+            "https://s3.example:9000"
+        );
+        for url in [
+            "s3.example",
+            "ftp://s3.example",
+            "http://a:b@s3.example",
+            "http://s3.example/bucket",
+            "http://s3.example?a",
+        ] {
+            assert!(parse(url).is_err(), "{url}");
+        }
+    }
+}

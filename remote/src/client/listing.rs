@@ -1,0 +1,188 @@
+//! Listings of a remote bucket's objects and versions.
+
+use super::{Method, RemoteClient, RemoteError, invalid_response};
+use std::cmp::Reverse;
+use tenfour_ops::conditions::parse_etag;
+use tenfour_ops::dates::parse_iso_date;
+use tenfour_outbound::percent::percent_decode;
+use tenfour_types::ETag;
+use tenfour_types::xml::{element_text, elements, elements_of, has_root};
+
+/// A request for one page of a listing.
+#[derive(Clone, Debug, Default)]
+pub struct ListQuery {
+    /// Whether to list all versions and delete markers, or only current objects.
+    pub with_versions: bool,
+    pub prefix: String,
+    pub delimiter: Option<String>,
+    /// Start after this key, and all its versions.
+    pub after: Option<String>,
+    /// The previous page's [`Listing::continuation`], which takes precedence over `after`.
+    pub continuation: Vec<(&'static str, String)>,
+    pub limit: u32,
+}
+
+/// One page of a listing.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Listing {
+    /// In key order, with each key's newest version first.
+    pub versions: Vec<ListedVersion>,
+    pub prefixes: Vec<String>,
+    /// The query parameters of the next page; empty on the last page.
+    pub continuation: Vec<(&'static str, String)>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ListedVersion {
+    pub key: String,
+    /// `null` in a listing without versions.
+    pub version_id: String,
+    pub is_latest: bool,
+    pub is_marker: bool,
+    pub size: u64,
+    /// `None` for a delete marker, and for an ETag that is not in S3's usual format.
+    pub etag: Option<ETag>,
+    /// Milliseconds since the Unix epoch.
+    pub modified_ms: u64,
+}
+
+impl RemoteClient {
+    /// Lists one page, with ListObjectVersions or ListObjectsV2.
+    pub async fn list(&self, bucket: &str, query: &ListQuery) -> Result<Listing, RemoteError> {
+        let (operation, value, start_parameter) = match query.with_versions {
+            true => ("versions", "", "key-marker"),
+            false => ("list-type", "2", "start-after"),
+        };
+        let mut request = self
+            .request(Method::GET, bucket, "")
+            .query(operation, value)
+            .query("encoding-type", "url")
+            .query("prefix", &query.prefix)
+            .query("max-keys", &query.limit.to_string())
+            .optional_query("delimiter", query.delimiter.as_deref())
+            .optional_query(
+                start_parameter,
+                query
+                    .after
+                    .as_deref()
+                    .filter(|_| query.continuation.is_empty()),
+            );
+        for (name, value) in &query.continuation {
+            request = request.query(name, value);
+        }
+        let listing = parse(&request.send().await?.text().await?, query.with_versions)
+            .ok_or_else(|| invalid_response("the listing is malformed or incomplete"))?;
+        if !listing.continuation.is_empty() && listing.continuation == query.continuation {
+            return Err(invalid_response("the listing does not advance"));
+        }
+        Ok(listing)
+    }
+}
+
+fn parse(xml: &str, with_versions: bool) -> Option<Listing> {
+    let root = if with_versions {
+        "ListVersionsResult"
+    } else {
+        "ListBucketResult"
+    };
+    if !has_root(xml, root) {
+        return None;
+    }
+    let is_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
+    let key_text = |entry: &str, name: &str| {
+        let text = element_text(entry, name)?;
+        if is_encoded {
+            percent_decode(&text, true)
+        } else {
+            Some(text)
+        }
+    };
+    let parse_version = |(name, entry): (&str, &str)| {
+        let text = |name: &str| element_text(entry, name);
+        let is_marker = name == "DeleteMarker";
+        Some(ListedVersion {
+            key: key_text(entry, "Key")?,
+            version_id: text("VersionId")
+                .filter(|id| !id.is_empty())
+                .unwrap_or_else(|| "null".to_owned()),
+            is_latest: text("IsLatest").is_none_or(|flag| flag == "true"),
+            is_marker,
+            size: if is_marker {
+                0
+            } else {
+                text("Size")?.parse().ok()?
+            },
+            etag: text("ETag")
+                .and_then(|etag| parse_etag(etag.trim_matches('"')))
+                .filter(|_| !is_marker),
+            modified_ms: parse_iso_date(&text("LastModified")?)?,
+        })
+    };
+    let entries = elements_of(xml, ["Contents", "Version", "DeleteMarker"]);
+    let mut versions: Vec<ListedVersion> = entries.map(parse_version).collect::<Option<_>>()?;
+    // Some stores list all delete markers after all versions.
+    let age = |version: &ListedVersion| (!version.is_latest, Reverse(version.modified_ms));
+    versions.sort_by(|a, b| a.key.cmp(&b.key).then(age(a).cmp(&age(b))));
+    let prefixes = elements(xml, "CommonPrefixes").map(|entry| key_text(entry, "Prefix"));
+    let mut continuation = Vec::new();
+    match element_text(xml, "IsTruncated")?.as_str() {
+        "false" => {}
+        _ if with_versions => {
+            continuation.push(("key-marker", key_text(xml, "NextKeyMarker")?));
+            let version_marker =
+                element_text(xml, "NextVersionIdMarker").filter(|id| !id.is_empty());
+            continuation.extend(version_marker.map(|id| ("version-id-marker", id)));
+        }
+        _ => continuation.push((
+            "continuation-token",
+            element_text(xml, "NextContinuationToken")?,
+        )),
+    }
+    Some(Listing {
+        versions,
+        prefixes: prefixes.collect::<Option<_>>()?,
+        continuation,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PAGE: &str = "<ListVersionsResult><EncodingType>url</EncodingType><IsTruncated>true</IsTruncated>\
+        <NextKeyMarker>a+b%2B</NextKeyMarker><NextVersionIdMarker>1</NextVersionIdMarker>\
+        <Version><Key>a+b%2B</Key><VersionId>1</VersionId><IsLatest>false</IsLatest><Size>3</Size>\
+        <LastModified>2020-01-01T00:00:00.000Z</LastModified></Version>\
+        <DeleteMarker><Key>a+b%2B</Key><VersionId>2</VersionId><IsLatest>true</IsLatest>\
+        <LastModified>2020-01-01T00:00:00.000Z</LastModified></DeleteMarker></ListVersionsResult>";
+
+    #[test]
+    fn delete_markers_are_sorted_into_the_history() {
+        let listing = parse(PAGE, true).unwrap();
+        let history: Vec<_> = listing
+            .versions
+            .iter()
+            .map(|version| (version.key.as_str(), version.is_marker))
+            .collect();
+        assert_eq!(history, [("a b+", true), ("a b+", false)]);
+        assert_eq!(
+            listing.continuation,
+            [
+                ("key-marker", "a b+".to_owned()),
+                ("version-id-marker", "1".to_owned())
+            ]
+        );
+    }
+
+    #[test]
+    fn damaged_page_is_not_taken_for_an_empty_one() {
+        for xml in [
+            "",
+            "<html></html>",
+            &PAGE.replace("</ListVersionsResult>", ""),
+            &PAGE.replace(">3<", ">x<"),
+        ] {
+            assert_eq!(parse(xml, true), None, "{xml}");
+        }
+    }
+}

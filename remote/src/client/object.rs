@@ -1,0 +1,108 @@
+//! The metadata of a remote object.
+
+use super::{Method, RemoteClient, RemoteError, Response, invalid_response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use tenfour_ops::attributes::{self, STORAGE_CLASS_HEADER};
+use tenfour_ops::conditions::parse_etag;
+use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
+use tenfour_ops::{checksum, encoded_words};
+use tenfour_types::xml::{element_text, elements, has_root};
+use tenfour_types::{Attributes, Checksum, ChecksumKind, ETag, Headers};
+
+/// What the headers of a GET or HEAD response say about an object.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ObjectHead {
+    /// `None` if the ETag is not in S3's usual format.
+    pub etag: Option<ETag>,
+    /// Standard headers and user metadata.
+    pub headers: Headers,
+    /// Retention, legal hold and storage class. Tags need a request of their own.
+    pub attributes: Attributes,
+    pub has_tags: bool,
+    /// Sent only if the request has `x-amz-checksum-mode: ENABLED`.
+    pub checksums: Vec<Checksum>,
+    pub is_encrypted: bool,
+}
+
+impl ObjectHead {
+    pub fn parse(response: &Response) -> Result<Self, RemoteError> {
+        let mut headers = Headers::default();
+        for name in response
+            .headers
+            .keys()
+            .map(hyper::header::HeaderName::as_str)
+            .filter(|name| is_stored(name))
+        {
+            let values = response.headers.get_all(name).iter();
+            let values: Vec<_> = values
+                .map(|value| String::from_utf8_lossy(value.as_bytes()))
+                .collect();
+            let mut value = values.join(",");
+            if name.starts_with(USER_METADATA_PREFIX) {
+                value = encoded_words::decode(&value).into_owned();
+            }
+            let header = (name.to_owned(), value);
+            // A class that exists only in the other store, such as a MinIO tier, becomes the default.
+            if name != STORAGE_CLASS_HEADER
+                || attributes::parse_attributes(&Headers(vec![header.clone()])).is_ok()
+            {
+                headers.0.push(header);
+            }
+        }
+        // `split` would drop a retention that it cannot parse.
+        attributes::parse_attributes(&headers)
+            .map_err(|error| invalid_response(error.message()))?;
+        let (headers, attributes) = attributes::split(headers);
+        let checksums = checksum::KINDS
+            .into_iter()
+            .filter_map(|kind| parse_checksum(kind, response.header(checksum::header(kind))?));
+        Ok(Self {
+            etag: response
+                .header("etag")
+                .and_then(|etag| parse_etag(etag.trim_matches('"'))),
+            headers,
+            attributes,
+            has_tags: response
+                .header("x-amz-tagging-count")
+                .is_some_and(|count| count != "0"),
+            checksums: checksums.collect(),
+            is_encrypted: response.header("x-amz-server-side-encryption").is_some(),
+        })
+    }
+}
+
+/// Parses base64, followed by `-` and the part count for a composite checksum.
+fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
+    let (encoded_value, parts) = match text.split_once('-') {
+        Some((encoded_value, parts)) => (encoded_value, Some(parts.parse().ok()?)),
+        None => (text, None),
+    };
+    let value = BASE64.decode(encoded_value).ok()?;
+    (value.len() == kind.bytes()).then_some(Checksum { kind, value, parts })
+}
+
+impl RemoteClient {
+    /// Returns the tags of a version, or of the current object.
+    pub async fn tags(
+        &self,
+        bucket: &str,
+        key: &str,
+        version_id: Option<&str>,
+    ) -> Result<Vec<(String, String)>, RemoteError> {
+        let request = self
+            .request(Method::GET, bucket, key)
+            .query("tagging", "")
+            .optional_query("versionId", version_id);
+        let xml = request.send().await?.text().await?;
+        if !has_root(&xml, "Tagging") {
+            return Err(invalid_response("the tag set is malformed"));
+        }
+        let parse_tag = |tag| {
+            ["Key", "Value"]
+                .map(|name| element_text(tag, name).unwrap_or_default())
+                .into()
+        };
+        Ok(elements(&xml, "Tag").map(parse_tag).collect())
+    }
+}

@@ -1,0 +1,233 @@
+//! The S3 endpoints that operators have configured. Each is a JSON document in group 0. Its secret
+//! key is encrypted with a data key of its own, which is wrapped like that of an SSE-S3 object.
+
+use crate::client::{Endpoint, RemoteClient, RemoteError};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::sync::Arc;
+use tenfour_encryption::DataKey;
+use tenfour_kms::{EncryptionRequest, KeyError, KeyManager};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
+use tenfour_ops::OpError;
+use tenfour_types::{BucketName, Encryption};
+use zeroize::Zeroizing;
+
+const DOCUMENT_PREFIX: &str = "remote/";
+const NAME_BYTES_MAX: usize = 63;
+/// Maximum number of attempts to commit a change that conflicts with concurrent changes.
+const ATTEMPTS_MAX: usize = 10;
+/// The bucket settings that link a bucket to a remote. Each is a JSON object whose field `remote`
+/// has the remote's name.
+const LINK_DOCUMENTS: [&str; 1] = ["import"];
+
+/// A configured remote.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Remote {
+    pub name: String,
+    pub endpoint: Endpoint,
+    encryption: Encryption,
+    encrypted_secret_key: Vec<u8>,
+}
+
+impl Remote {
+    /// Creates a remote, and encrypts its secret key.
+    pub async fn new(
+        name: &str,
+        endpoint: Endpoint,
+        secret_key: &str,
+        keys: &KeyManager,
+        config: &Config,
+    ) -> Result<Self, RemoteError> {
+        let is_allowed =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+            return Err(RemoteError::Configuration(format!(
+                "invalid remote name {name:?}: use 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and '-'"
+            )));
+        }
+        let (data_key, encryption) = keys
+            .generate_data_key(config, &EncryptionRequest::S3)
+            .await?;
+        let mut encrypted_secret_key = secret_key.as_bytes().to_vec();
+        cipher(&data_key)?
+            .seal_in_place_append_tag(
+                nonce(),
+                associated_data(&endpoint),
+                &mut encrypted_secret_key,
+            )
+            .map_err(|_| KeyError::Damaged)?;
+        Ok(Self {
+            name: name.to_owned(),
+            endpoint,
+            encryption,
+            encrypted_secret_key,
+        })
+    }
+
+    pub fn find(config: &Config, name: &str) -> Option<Self> {
+        serde_json::from_str(document(config, name)?).ok()
+    }
+
+    /// Returns all remotes, sorted by name.
+    pub fn list(config: &Config) -> Vec<Self> {
+        config
+            .identities
+            .documents
+            .range(DOCUMENT_PREFIX.to_owned()..)
+            .take_while(|(name, _)| name.starts_with(DOCUMENT_PREFIX))
+            .filter_map(|(_, text)| serde_json::from_str(text).ok())
+            .collect()
+    }
+
+    /// Returns the buckets that are linked to this remote.
+    pub fn linked_buckets(&self, config: &Config) -> Vec<BucketName> {
+        let mut names = Vec::new();
+        for document_name in LINK_DOCUMENTS {
+            for bucket in config.buckets_with_document(document_name).keys() {
+                let settings = config.bucket_settings(*bucket);
+                let link = settings
+                    .documents
+                    .get(document_name)
+                    .and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
+                if link.is_some_and(|link| link["remote"] == self.name.as_str()) {
+                    names.extend(
+                        config
+                            .bucket_by_id(*bucket)
+                            .map(|bucket| bucket.name.clone()),
+                    );
+                }
+            }
+        }
+        names
+    }
+
+    /// Stores the remote, replacing any with the same name.
+    pub async fn save(&self, metadata: &Metadata) -> Result<(), OpError> {
+        set_document(
+            metadata,
+            &self.name,
+            Some(serde_json::json!(self).to_string()),
+        )
+        .await
+    }
+
+    pub async fn remove(&self, metadata: &Metadata) -> Result<(), OpError> {
+        set_document(metadata, &self.name, None).await
+    }
+
+    /// Decrypts the secret key, and returns a new client.
+    pub async fn connect(
+        &self,
+        keys: &KeyManager,
+        config: &Config,
+    ) -> Result<RemoteClient, RemoteError> {
+        let data_key = keys.unwrap_data_key(config, &self.encryption, None).await?;
+        let mut buffer = Zeroizing::new(self.encrypted_secret_key.clone());
+        let secret_key = cipher(&data_key)?
+            .open_in_place(nonce(), associated_data(&self.endpoint), &mut buffer)
+            .map_err(|_| KeyError::Damaged)?;
+        RemoteClient::new(self.endpoint.clone(), &String::from_utf8_lossy(secret_key))
+    }
+}
+
+/// One client, and so one connection pool, for each remote in use.
+#[derive(Default)]
+pub struct Clients(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>);
+
+impl Clients {
+    /// Returns the client of a remote. It is replaced when the remote's document changes.
+    pub async fn get(
+        &self,
+        keys: &KeyManager,
+        config: &Config,
+        name: &str,
+    ) -> Result<Arc<RemoteClient>, RemoteError> {
+        let missing_remote = || {
+            RemoteError::Configuration(format!(
+                "there is no remote named {name:?}; see `tenfour remote list`"
+            ))
+        };
+        let text = document(config, name).ok_or_else(missing_remote)?;
+        if let Some((cached_text, client)) = self.0.lock().get(name)
+            && cached_text == text
+        {
+            return Ok(client.clone());
+        }
+        let remote = Remote::find(config, name).ok_or_else(missing_remote)?;
+        let client = Arc::new(remote.connect(keys, config).await?);
+        let mut clients = self.0.lock();
+        clients.retain(|name, _| document(config, name).is_some());
+        clients.insert(name.to_owned(), (text.clone(), client.clone()));
+        Ok(client)
+    }
+}
+
+fn document<'a>(config: &'a Config, name: &str) -> Option<&'a String> {
+    config
+        .identities
+        .documents
+        .get(&format!("{DOCUMENT_PREFIX}{name}"))
+}
+
+async fn set_document(
+    metadata: &Metadata,
+    name: &str,
+    text: Option<String>,
+) -> Result<(), OpError> {
+    for _ in 0..ATTEMPTS_MAX {
+        let change = IdentityChange {
+            revision: metadata.refresh_config().await?.identities.revision,
+            documents: vec![(format!("{DOCUMENT_PREFIX}{name}"), text.clone())],
+            ..IdentityChange::default()
+        };
+        match metadata
+            .cluster_command(ClusterCommand::ChangeIdentities { change })
+            .await?
+        {
+            Err(ClusterRejection::IdentitiesChanged) => {}
+            reply => return Ok(reply.map(drop)?),
+        }
+    }
+    Err(ClusterRejection::IdentitiesChanged.into())
+}
+
+fn cipher(data_key: &DataKey) -> Result<LessSafeKey, KeyError> {
+    let key = UnboundKey::new(&AES_256_GCM, data_key.bytes());
+    key.map(LessSafeKey::new).map_err(|_| KeyError::Damaged)
+}
+
+/// A constant nonce is safe, because each data key encrypts one message.
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; 12])
+}
+
+/// Binds a secret key to its address, so that an edited document cannot redirect signed requests.
+fn associated_data(endpoint: &Endpoint) -> Aad<String> {
+    Aad::from(format!(
+        "tenfour remote v1\0{}\0{}",
+        endpoint.url, endpoint.access_key
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn secret_key_is_encrypted_and_bound_to_the_address() {
+        let (keys, config) = (KeyManager::new(&DataKey::random()), Config::default());
+        let endpoint = Endpoint::new("http://127.0.0.1:1", "us-east-1", "key").unwrap();
+        let mut remote = Remote::new("old", endpoint, "top-secret", &keys, &config)
+            .await
+            .unwrap();
+        assert!(!remote.encrypted_secret_key.starts_with(b"top"));
+        assert!(remote.connect(&keys, &config).await.is_ok());
+        remote.endpoint.url = "http://127.0.0.1:2".to_owned();
+        let result = remote.connect(&keys, &config).await;
+        assert!(matches!(result, Err(RemoteError::Key(KeyError::Damaged))));
+    }
+}
