@@ -180,6 +180,7 @@ impl TestGroup {
                 | IndexCommand::IndexStripes { .. }
                 | IndexCommand::CountUsage { .. }
                 | IndexCommand::CountShapes { .. }
+                | IndexCommand::ChangeReplicationQueue { .. }
                 | IndexCommand::CountLeavingUsage { .. }
                 | IndexCommand::Trim { .. }
         );

@@ -64,6 +64,8 @@ pub(super) mod tag {
     pub(in crate::state) const SPLIT_AT: u8 = 23;
     /// Groups 1..n: the `Census` of stripe shapes.
     pub(in crate::state) const SHAPES: u8 = 24;
+    /// Groups 1..n: row kind, bucket, … → a row of the replication queue.
+    pub(in crate::state) const REPLICATION: u8 = 29;
 
     /// Group 0: the `ClusterIdentity`.
     pub(in crate::state) const IDENTITY: u8 = 32;
@@ -447,6 +449,13 @@ pub(super) fn uploads_of_prefix(upload_tag: u8, bucket: BucketId, prefix: &str) 
     row_key.push(upload_tag);
     row_key.extend_from_slice(&bucket.0.to_be_bytes());
     escape(&mut row_key, prefix);
+    row_key
+}
+
+/// Appends escaped text to a row key, so that other fields can follow it.
+pub(super) fn with_terminated_text(mut row_key: Vec<u8>, text: &str) -> Vec<u8> {
+    escape(&mut row_key, text);
+    row_key.extend([0, 0]);
     row_key
 }
 

@@ -7,6 +7,7 @@
 mod lifecycle;
 mod rejection;
 mod repack;
+pub mod replication;
 mod responses;
 mod restripe;
 mod usage;
@@ -250,6 +251,20 @@ pub enum IndexCommand {
         /// All attributes, including the version id and the delete-marker flag.
         attributes: Attributes,
     },
+    /// Like `DeleteVersion` without a version: adds a delete marker, and queues it for replication.
+    AddReplicatedMarker {
+        bucket: BucketId,
+        key: ObjectKey,
+        conditions: DeleteConditions,
+        marker: NewVersion,
+        deleted_ms: u64,
+    },
+    /// Changes a bucket's replication queue. A gateway sends this command without a lease, so its
+    /// reply is not recorded.
+    ChangeReplicationQueue {
+        bucket: BucketId,
+        change: replication::QueueChange,
+    },
 }
 
 /// The ciphertext of a version, durable but not yet committed.
@@ -417,6 +432,10 @@ pub enum IndexDone {
         /// Whether `id` is a delete marker.
         is_marker: bool,
     },
+    /// For a step of a replication scan.
+    Scanned {
+        is_finished: bool,
+    },
 }
 
 /// One part of an upload.
@@ -570,6 +589,15 @@ pub enum IndexQuery {
     Objects {
         bucket: BucketId,
         reads: Vec<(ObjectKey, (u64, u64))>,
+    },
+    /// The replication backlogs of up to [`replication::BACKLOGS_MAX`] buckets, in order.
+    ReplicationBacklogs { after: Option<BucketId> },
+    /// One page of a bucket's replication queue.
+    ReplicationTasks {
+        bucket: BucketId,
+        state: replication::TaskState,
+        /// The cursor from the previous page.
+        after: Option<Vec<u8>>,
     },
 }
 

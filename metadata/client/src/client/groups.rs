@@ -13,6 +13,7 @@
 //! belong to several groups. Queries about a stripe's state, and repair's updates, therefore go to
 //! that group and to all groups split from it.
 
+use crate::api::index::replication::QueueChange;
 use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
@@ -74,6 +75,11 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::CompleteVersion { bucket, key, .. }
         | IndexCommand::DeleteVersion { bucket, key, .. }
         | IndexCommand::ChangeAttributes { bucket, key, .. }
+        | IndexCommand::AddReplicatedMarker { bucket, key, .. }
+        | IndexCommand::ChangeReplicationQueue {
+            bucket,
+            change: QueueChange::Task { key, .. },
+        }
         | IndexCommand::Encrypt { bucket, key, .. }
         | IndexCommand::Restripe { bucket, key, .. }
         | IndexCommand::PlaceVersion { bucket, key, .. }

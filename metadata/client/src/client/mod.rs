@@ -17,6 +17,7 @@ mod locations;
 mod members;
 mod quota;
 mod replicas;
+mod replication;
 mod route;
 pub mod status;
 mod time;

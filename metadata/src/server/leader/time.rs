@@ -130,6 +130,7 @@ fn is_time_needed(config: &Config) -> bool {
         .take_while(|(name, _)| name.starts_with(ENCRYPTION_KEY_PREFIX));
     is_used(BucketSettings::OBJECT_LOCK)
         || is_used("lifecycle")
+        || is_used("replication")
         || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))
 }
 

@@ -40,6 +40,10 @@ pub(in crate::state) fn clamp_timestamps(
             created_ms: timestamp_ms,
             ..
         }
+        | IndexCommand::AddReplicatedMarker {
+            deleted_ms: timestamp_ms,
+            ..
+        }
         | IndexCommand::DeleteVersion {
             deleted_ms: timestamp_ms,
             ..
@@ -57,6 +61,10 @@ fn timestamp_of(command: &IndexCommand) -> Option<u64> {
         | IndexCommand::CompleteVersion { manifest, .. } => Some(manifest.modified_ms),
         IndexCommand::CreateUpload {
             created_ms: timestamp_ms,
+            ..
+        }
+        | IndexCommand::AddReplicatedMarker {
+            deleted_ms: timestamp_ms,
             ..
         }
         | IndexCommand::DeleteVersion {

@@ -21,6 +21,7 @@
 //! - Repair clears overrides by compare-and-swap.
 //! - The backfills of the stripe index and of bucket usage resume from their stored position.
 //! - An event acknowledgement removes the events below a given number.
+//! - A change to a replication task names the revision or attempt that it applies to.
 
 mod conditions;
 pub(super) mod dates;
@@ -38,6 +39,7 @@ mod overrides;
 mod query;
 mod release;
 mod repack;
+mod replication;
 mod restored;
 mod restripe;
 mod secondary_index;
@@ -66,11 +68,10 @@ use super::rows::{self, BucketFence, GroupHead, LeaseRow};
 use crate::table::{Space, Table, TableError, TableMut};
 use insertion::Insertion;
 use tenfour_metadata_client::api::Envelope;
+use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexReply, Precondition};
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::{
-    Body, BucketId, CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, ObjectKey,
-};
+use tenfour_types::{Body, BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey};
 
 /// Records which group the tables belong to. Must be called before anything is applied. Every
 /// replica does this locally, with the same result.
@@ -181,6 +182,16 @@ pub fn apply_index(
             *end_number,
             error,
             dropped_numbers,
+        ),
+        IndexCommand::ChangeReplicationQueue { bucket, change } => replication::apply(
+            &mut IndexTxn {
+                table,
+                head,
+                log_index,
+            },
+            envelope.config,
+            *bucket,
+            change,
         ),
         command => {
             let lease = match admit_command(table, &head, envelope)? {
@@ -374,6 +385,24 @@ fn apply_client_command(
             marker,
             *deleted_ms,
             *bypass_governance,
+            None,
+        ),
+        IndexCommand::AddReplicatedMarker {
+            bucket,
+            key,
+            conditions,
+            marker,
+            deleted_ms,
+        } => versions::delete(
+            group,
+            id,
+            (*bucket, key),
+            None,
+            conditions,
+            marker,
+            *deleted_ms,
+            false,
+            Some(ReplicationStatus::Pending),
         ),
         IndexCommand::ChangeAttributes {
             bucket,
@@ -430,8 +459,8 @@ fn apply_client_command(
         } => {
             let (object, insertion) = ((*bucket, key), Some(Insertion::Placed(attributes)));
             match &manifest.body {
-                _ if attributes.is_marker
-                    && *manifest != Manifest::delete_marker(id, manifest.modified_ms) =>
+                body if attributes.is_marker
+                    && (manifest.size > 0 || *body != Body::Extents(Vec::new())) =>
                 {
                     Ok(Err(malformed("a delete marker cannot have data")))
                 }
@@ -466,6 +495,7 @@ fn apply_client_command(
         | IndexCommand::CountLeavingUsage { .. }
         | IndexCommand::Trim { .. }
         | IndexCommand::RecordLifecycle(_)
+        | IndexCommand::ChangeReplicationQueue { .. }
         | IndexCommand::RemoveEvents { .. } => Ok(Err(malformed(
             "a client sent a command that only the metadata service may issue",
         ))),

@@ -2,8 +2,8 @@
 //! bytes.
 
 use super::{
-    events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index,
-    shapes, slots, usage, versions,
+    events, lifecycle, list, list_versions, outcome, overrides, release, repack, replication,
+    secondary_index, shapes, slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, GroupHead, ReplacedRow, UploadRow, VersionRow};
@@ -219,6 +219,19 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             *bytes_max,
         )?),
         IndexQuery::Shapes => IndexResponse::Shapes(shapes::counts(table)?),
+        IndexQuery::ReplicationBacklogs { after } => {
+            IndexResponse::ReplicationBacklogs(replication::list_backlogs(table, *after)?)
+        }
+        IndexQuery::ReplicationTasks {
+            bucket,
+            state,
+            after,
+        } => IndexResponse::ReplicationTasks(replication::list_tasks(
+            table,
+            *bucket,
+            *state,
+            after.as_deref(),
+        )?),
     })
 }
 

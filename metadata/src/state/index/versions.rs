@@ -12,11 +12,13 @@
 use super::conditions::check_precondition;
 use super::events;
 use super::release::queue_release;
+use super::replication;
 use super::usage::{self, UsageRow};
 use super::{IndexTxn, check_bucket_and_key, reject};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
+use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::index::{
     AttributeChange, DeleteConditions, EventKind, EventNotification, IndexDone, IndexRejection,
     IndexReply, NewVersion, Usage,
@@ -216,7 +218,10 @@ fn add_version(
     } else {
         0
     };
-    let version_id = VersionId::new(order.max(txn.log_index), nonce);
+    let order = order
+        .max(txn.log_index)
+        .max(new_version.attributes.id.order);
+    let version_id = VersionId::new(order, nonce);
 
     if let Some(null_version) = prior_versions.null_version {
         remove_version_row(txn, command_id, object, null_version)?;
@@ -270,6 +275,7 @@ pub(super) fn insert(
     row: &VersionRow,
     is_current: bool,
 ) -> Result<(), TableError> {
+    replication::on_version_added(txn, object, row)?;
     let row_key = row.row_key(object, is_current);
     usage::record_change(
         txn.table,
@@ -298,6 +304,7 @@ pub(super) fn delete(
     marker_version: &NewVersion,
     deleted_ms: u64,
     bypass_governance: bool,
+    marker_status: Option<ReplicationStatus>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, object)?);
     // Without a version id, the request refers to the current object.
@@ -338,7 +345,10 @@ pub(super) fn delete(
         deleted_id_and_is_marker
     } else {
         let prior_versions = reject!(find_prior_versions(txn, object, marker_version.versioning)?);
-        let manifest = Manifest::delete_marker(command_id, deleted_ms);
+        let mut manifest = Manifest::delete_marker(command_id, deleted_ms);
+        if let Some(status) = marker_status {
+            status.write_to(&mut manifest.headers);
+        }
         let row = VersionRow {
             attributes: Attributes::default(),
             manifest: manifest.clone(),
@@ -432,6 +442,10 @@ pub(super) fn change_attributes(
             row.attributes.retention = *retention;
         }
     }
+    // ACLs name users of this cluster, and are not replicated.
+    if !matches!(change, AttributeChange::Grants(_)) {
+        replication::on_attributes_changed(txn, object, &mut row)?;
+    }
     let id = row.attributes.id;
     row.put(txn.table, row.row_key(object, is_current))?;
     if let Some(notification) = notification {
@@ -468,7 +482,12 @@ fn check_conditions(
     let tags_match = |tags: &Vec<_>| {
         found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
     };
-    let conditions_hold = field_matches(conditions.size, |manifest| manifest.size)
+    // Only lifecycle rules set these two conditions. As in S3, they wait for replication.
+    let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
+        && found_version
+            .is_some_and(|found_version| replication::is_outstanding(&found_version.row.manifest));
+    let conditions_hold = !awaits_replication
+        && field_matches(conditions.size, |manifest| manifest.size)
         && conditions.tags.as_ref().is_none_or(tags_match)
         && field_matches(conditions.modified_s, |manifest| {
             manifest.modified_ms / 1000
@@ -587,6 +606,8 @@ fn remove_version_row(
     } else {
         remove_noncurrent(txn, object, row.attributes.id);
     }
+    let path = (object.0, object.1.as_str());
+    replication::on_version_removed(txn, path, row.attributes.id, &row.manifest)?;
     queue_version_release(txn, command_id, object, row)
 }
 

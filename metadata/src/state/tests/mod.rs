@@ -15,6 +15,7 @@ mod model;
 mod release;
 mod repack;
 mod repair;
+mod replication;
 mod secondary_index;
 mod settings;
 mod shapes;

@@ -32,7 +32,7 @@ fn moves_to_child(name: &str) -> bool {
 
 /// Returns `count` keys. The split moves all of them to the child if `is_moved_to_child` is set,
 /// and none of them otherwise.
-fn key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
+pub(super) fn key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
         .filter(|name| moves_to_child(name) == is_moved_to_child)
@@ -82,7 +82,7 @@ fn assert_consistent(replica: &Replica) {
 
 /// Splits the group and returns the child. `concurrent_writes` runs while the usage of the moving
 /// keys is being counted.
-fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> Replica {
+pub(super) fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> Replica {
     parent.fence(Fence::SplitStarted {
         parent: GROUP,
         child: CHILD,
@@ -123,7 +123,7 @@ fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> 
     child
 }
 
-fn trim(replica: &mut Replica) {
+pub(super) fn trim(replica: &mut Replica) {
     for _ in 0..1000 {
         if is_trimmed(&replica.table, ConfigVersion(0)).unwrap() {
             return;

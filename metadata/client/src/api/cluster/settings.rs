@@ -11,7 +11,13 @@ pub const SETTING_BYTES_MAX: usize = 256 << 10;
 /// The documents that count against the size limits of a bucket and its owner. Other documents,
 /// such as the policy, do not count, so an administrator can always restrict access to a bucket.
 /// Gateways limit each uncounted document to a few KiB.
-const SIZE_LIMITED_DOCUMENTS: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
+const SIZE_LIMITED_DOCUMENTS: [&str; 5] = [
+    "cors",
+    "lifecycle",
+    "notification",
+    "replication",
+    "tagging",
+];
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BucketSettings {

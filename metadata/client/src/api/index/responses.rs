@@ -3,6 +3,7 @@
 use super::Part;
 use super::lifecycle::LifecycleScanProgress;
 use super::repack::RepackPage;
+use super::replication::{BacklogView, TaskPage};
 use super::restripe::ShapeCounts;
 use super::usage::BucketUsage;
 use super::versions::{EventPage, VersionPage};
@@ -67,6 +68,8 @@ pub enum IndexResponse {
     Shapes(Option<ShapeCounts>),
     /// In request order. Covers only the first keys if the others do not fit in the message.
     Objects(Vec<Option<ObjectView>>),
+    ReplicationBacklogs(Vec<BacklogView>),
+    ReplicationTasks(TaskPage),
 }
 
 /// A page of results, in stripe order.

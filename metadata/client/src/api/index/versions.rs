@@ -16,7 +16,7 @@ pub struct NewVersion {
     /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
     /// Attributes of the new version. The metadata group fills in the version id and the
-    /// delete-marker flag.
+    /// delete-marker flag. The id's `order` is at least the one given here.
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,

@@ -1,0 +1,218 @@
+//! The queue of versions that wait to be replicated to another site.
+
+use serde::{Deserialize, Serialize};
+use tenfour_types::{Attributes, BucketId, EncryptionKind, Headers, LeaseId, ObjectKey, VersionId};
+
+/// Key under which the replication configuration is stored in a bucket's settings.
+pub const DOCUMENT_NAME: &str = "replication";
+/// The header with a version's [`ReplicationStatus`]. It is stored in the version's manifest, where
+/// the metadata group updates it, so that reads report it at no cost.
+pub const STATUS_HEADER: &str = "x-amz-replication-status";
+/// Maximum number of backlogs per response.
+pub const BACKLOGS_MAX: usize = 512;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReplicationStatus {
+    /// The version is queued. Committing a manifest with this status queues it.
+    Pending,
+    Completed,
+    /// The version stays in the list of failures until it is retried or deleted.
+    Failed,
+    /// The version was received from another cluster, and is never passed on.
+    Replica,
+}
+
+impl ReplicationStatus {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "PENDING",
+            Self::Completed => "COMPLETED",
+            Self::Failed => "FAILED",
+            Self::Replica => "REPLICA",
+        }
+    }
+
+    pub fn from_headers(headers: &Headers) -> Option<Self> {
+        let name = headers.get(STATUS_HEADER)?;
+        [Self::Pending, Self::Completed, Self::Failed, Self::Replica]
+            .into_iter()
+            .find(|status| status.as_str() == name)
+    }
+
+    /// Replaces the status in `headers`.
+    pub fn write_to(self, headers: &mut Headers) {
+        Self::remove_from(headers);
+        let header = (STATUS_HEADER.to_owned(), self.as_str().to_owned());
+        headers.0.push(header);
+    }
+
+    pub fn remove_from(headers: &mut Headers) {
+        headers.0.retain(|(name, _)| name != STATUS_HEADER);
+    }
+}
+
+/// The part of a replication rule that selects versions.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Filter {
+    pub prefix: String,
+    /// A version must have all of these tags.
+    pub tags: Vec<(String, String)>,
+    pub includes_markers: bool,
+    /// Whether versions that are encrypted with SSE-KMS are replicated.
+    pub includes_kms: bool,
+    /// Whether versions that are older than the rule are replicated.
+    pub includes_existing: bool,
+}
+
+impl Filter {
+    /// Whether the rule applies to a version. If several do, the one with the highest priority
+    /// decides with [`Filter::includes`].
+    pub fn matches(&self, key: &str, attributes: &Attributes) -> bool {
+        key.starts_with(&self.prefix) && self.tags.iter().all(|tag| attributes.tags.contains(tag))
+    }
+
+    pub fn includes(&self, attributes: &Attributes) -> bool {
+        let encryption = attributes.encryption.as_deref();
+        let is_kms = encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Kms);
+        (self.includes_markers || !attributes.is_marker) && (self.includes_kms || !is_kms)
+    }
+}
+
+/// A request to queue the versions that a bucket already has.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Scan {
+    /// A group starts over when the id changes. Never 0.
+    pub id: u64,
+    /// Highest priority first.
+    pub filters: Vec<Filter>,
+}
+
+/// A change to a bucket's queue. Gateways send it without a lease; repeating it is harmless.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum QueueChange {
+    Task {
+        key: ObjectKey,
+        version: VersionId,
+        change: TaskChange,
+    },
+    /// Queues the next batch of existing versions. Requires the group's exact config version: from
+    /// then on, the group rejects writes that were authorized before the rules existed.
+    Scan { scan: Scan, now_ms: u64 },
+    /// Records why the destination is not accepting versions; empty once it is.
+    SetError(String),
+    /// Removes the next batch of tasks of a bucket that is no longer replicated. Requires the
+    /// group's exact config version.
+    Discard,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TaskChange {
+    /// Replaces a pending task's attempt, if it is still `expected` or has the same holder. Fails
+    /// with `PreconditionFailed` otherwise.
+    Claim {
+        expected: Option<Attempt>,
+        attempt: Attempt,
+    },
+    /// The destination has the version as of `revision`. If the version has changed since, it stays
+    /// pending.
+    Complete {
+        revision: u64,
+        /// The version id that the destination assigned, if it does not keep ours.
+        replica_id: Option<String>,
+        now_ms: u64,
+    },
+    /// Moves a pending task to the failures, unless the version has changed since `revision`.
+    Fail { revision: u64, error: String },
+    /// Makes a failed task pending again.
+    Retry,
+}
+
+/// What the next worker must know if a transfer is interrupted.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Attempt {
+    /// The gateway that is sending the version.
+    pub holder: LeaseId,
+    /// Other gateways leave the task alone until this time, in milliseconds since the Unix epoch.
+    pub expires_ms: u64,
+    /// The id of the key's newest version at the destination before the first attempt. If the
+    /// newest version has another id now, an attempt has arrived.
+    pub previous_id: Option<String>,
+    /// The multipart upload at the destination.
+    pub upload_id: Option<String>,
+}
+
+/// A version that is pending or has failed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Task {
+    pub key: ObjectKey,
+    pub version: VersionId,
+    pub size: u64,
+    /// Time of the oldest change that has not arrived, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// Changes whenever the version's tags, retention or legal hold do.
+    pub revision: u64,
+    pub attempt: Option<Attempt>,
+    /// Why the task failed; empty while it is pending.
+    pub error: String,
+}
+
+/// A task, and the ids of related replicas at a destination that assigns its own.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TaskView {
+    pub task: Task,
+    /// The replica of this version.
+    pub replica_id: Option<String>,
+    /// The replica of the key's next newer version that has one.
+    pub newer_replica_id: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TaskState {
+    /// Listed by age, except that each key's versions come oldest first.
+    Pending,
+    /// Listed by key.
+    Failed,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TaskPage {
+    pub tasks: Vec<TaskView>,
+    /// The cursor of the next page; `None` on the last page.
+    pub next: Option<Vec<u8>>,
+}
+
+/// A number of versions, and their total size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TaskCount {
+    pub versions: u64,
+    pub bytes: u64,
+}
+
+/// The state of a bucket's queue in one metadata group. After a split, both groups count all tasks
+/// until they have trimmed their rows.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ReplicationBacklog {
+    pub pending: TaskCount,
+    pub failed: TaskCount,
+    /// Why the destination is not accepting versions; empty if it is.
+    pub error: String,
+    /// The id of the latest [`Scan`]; 0 before the first.
+    pub scan_id: u64,
+    /// The last version that the scan has visited; `None` once it has finished.
+    pub scan_cursor: Option<(String, VersionId)>,
+}
+
+impl ReplicationBacklog {
+    pub fn has_finished(&self, scan_id: u64) -> bool {
+        self.scan_id == scan_id && self.scan_cursor.is_none()
+    }
+}
+
+/// A backlog, with its bucket and its age.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BacklogView {
+    pub bucket: BucketId,
+    pub backlog: ReplicationBacklog,
+    /// The lowest [`Task::since_ms`] of the pending tasks.
+    pub oldest_pending_ms: Option<u64>,
+}

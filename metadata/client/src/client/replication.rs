@@ -1,0 +1,67 @@
+//! Reads and changes the replication queues of the metadata groups.
+
+use crate::api::index::replication::{BACKLOGS_MAX, BacklogView, QueueChange, TaskPage, TaskState};
+use crate::api::{Envelope, IndexCommand, IndexQuery, IndexReply, IndexResponse};
+use crate::client::{Metadata, MetadataError, invalid_response};
+use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId};
+
+impl Metadata {
+    /// Returns the backlog of each bucket that has a queue in `group`.
+    pub async fn replication_backlogs(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<Vec<BacklogView>, MetadataError> {
+        let mut backlogs = Vec::<BacklogView>::new();
+        loop {
+            let after = backlogs.last().map(|view| view.bucket);
+            let response = self.query(group, IndexQuery::ReplicationBacklogs { after });
+            let IndexResponse::ReplicationBacklogs(page) = response.await?.response else {
+                return Err(invalid_response());
+            };
+            let is_last_page = page.len() < BACKLOGS_MAX;
+            backlogs.extend(page);
+            if is_last_page {
+                return Ok(backlogs);
+            }
+        }
+    }
+
+    /// Returns one page of a bucket's pending or failed tasks in `group`.
+    pub async fn replication_tasks(
+        &self,
+        group: MetaGroupId,
+        bucket: BucketId,
+        state: TaskState,
+        after: Option<Vec<u8>>,
+    ) -> Result<TaskPage, MetadataError> {
+        let query = IndexQuery::ReplicationTasks {
+            bucket,
+            state,
+            after,
+        };
+        match self.query(group, query).await?.response {
+            IndexResponse::ReplicationTasks(page) => Ok(page),
+            _ => Err(invalid_response()),
+        }
+    }
+
+    /// Changes a bucket's queue. `config` is the version of the bucket settings that the change is
+    /// based on.
+    pub async fn change_replication_queue(
+        &self,
+        group: MetaGroupId,
+        config: ConfigVersion,
+        bucket: BucketId,
+        change: QueueChange,
+    ) -> Result<IndexReply, MetadataError> {
+        let envelope = Envelope {
+            id: CommandId {
+                lease: LeaseId(0),
+                sequence: 0,
+            },
+            config,
+            command: IndexCommand::ChangeReplicationQueue { bucket, change },
+        };
+        self.commit(group, envelope).await
+    }
+}

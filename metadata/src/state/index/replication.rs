@@ -1,0 +1,312 @@
+//! The replication queue. A version is queued atomically with the change that needs replicating,
+//! and the queue has no size limit, so nothing is lost however long the destination is away.
+//!
+//! Invariant: a version has a pending or failed task exactly if its manifest has the status
+//! `PENDING` or `FAILED`. A version without a status has no rows here, and costs no lookup.
+
+mod queue;
+
+pub(super) use queue::{list_backlogs, list_tasks};
+
+use super::versions::{self, FoundVersion};
+use super::{IndexTxn, check_bucket_and_key, list_versions, malformed, reject};
+use crate::state::keys;
+use crate::state::rows::VersionRow;
+use crate::table::TableError;
+use queue::TaskId;
+use tenfour_metadata_client::api::index::replication::{
+    Attempt, QueueChange, ReplicationStatus, Scan, Task, TaskChange, TaskState,
+};
+use tenfour_metadata_client::api::index::{
+    IndexDone, IndexRejection, IndexReply, VersionListEntry, VersionsRequest,
+};
+use tenfour_types::{BucketId, ConfigVersion, Manifest, ObjectKey, VersionId, VersionRef};
+
+/// Number of versions that one command scans or discards.
+const BATCH_VERSIONS: usize = 512;
+/// Maximum length of a stored error message, in characters.
+const ERROR_CHARS_MAX: usize = 300;
+
+/// Queues a new version if the gateway has marked it as pending.
+pub(super) fn on_version_added(
+    txn: &mut IndexTxn<'_>,
+    (bucket, key): (BucketId, &ObjectKey),
+    row: &VersionRow,
+) -> Result<(), TableError> {
+    if ReplicationStatus::from_headers(&row.manifest.headers) != Some(ReplicationStatus::Pending) {
+        return Ok(());
+    }
+    let task = new_task(txn, key, row, time_of_change(txn, row)?);
+    queue::insert(txn.table, bucket, TaskState::Pending, &task)
+}
+
+/// Queues a replicated version again after its tags, retention or legal hold have changed. The
+/// caller stores `row`.
+pub(super) fn on_attributes_changed(
+    txn: &mut IndexTxn<'_>,
+    object: (BucketId, &ObjectKey),
+    row: &mut VersionRow,
+) -> Result<(), TableError> {
+    if !is_tracked(&row.manifest) {
+        return Ok(());
+    }
+    let now_ms = time_of_change(txn, row)?;
+    enqueue(txn, object, row, now_ms)
+}
+
+/// Returns the version's own time if it is new, and otherwise the cluster time, which lags by up to
+/// half a minute.
+fn time_of_change(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
+    Ok(versions::cluster_time(txn.table)?.max(row.manifest.modified_ms))
+}
+
+/// Removes the rows of a version that was deleted, or that belongs to another group after a split.
+pub(super) fn on_version_removed(
+    txn: &mut IndexTxn<'_>,
+    (bucket, key): (BucketId, &str),
+    version: VersionId,
+    manifest: &Manifest,
+) -> Result<(), TableError> {
+    if is_tracked(manifest) {
+        let task_id = TaskId::new(bucket, key, version);
+        queue::take_any(txn.table, task_id)?;
+        queue::set_replica_id(txn.table, task_id, None)?;
+    }
+    Ok(())
+}
+
+/// Whether the destination lacks the version, or its latest change.
+pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
+    matches!(
+        ReplicationStatus::from_headers(&manifest.headers),
+        Some(ReplicationStatus::Pending | ReplicationStatus::Failed)
+    )
+}
+
+fn is_tracked(manifest: &Manifest) -> bool {
+    ReplicationStatus::from_headers(&manifest.headers)
+        .is_some_and(|status| status != ReplicationStatus::Replica)
+}
+
+pub(super) fn apply(
+    txn: &mut IndexTxn<'_>,
+    config: ConfigVersion,
+    bucket: BucketId,
+    change: &QueueChange,
+) -> Result<IndexReply, TableError> {
+    if !keys::is_valid_bucket_id(bucket) {
+        return Ok(Err(malformed("invalid bucket id")));
+    }
+    match change {
+        QueueChange::Task {
+            key,
+            version,
+            change,
+        } => return change_task(txn, (bucket, key), *version, change),
+        QueueChange::Scan { .. } | QueueChange::Discard if config != txn.head.config => {
+            let current = txn.head.config;
+            return Ok(Err(IndexRejection::StaleConfig { current }));
+        }
+        QueueChange::Scan { scan, now_ms } => {
+            scan_batch(txn, bucket, scan, *now_ms)?;
+            let is_finished = queue::load_backlog(txn.table, bucket)?.has_finished(scan.id);
+            return Ok(Ok(IndexDone::Scanned { is_finished }));
+        }
+        QueueChange::Discard => discard_batch(txn, bucket)?,
+        QueueChange::SetError(error) => queue::update_backlog(txn.table, bucket, |backlog| {
+            backlog.error = error.chars().take(ERROR_CHARS_MAX).collect();
+        })?,
+    }
+    Ok(Ok(IndexDone::Done))
+}
+
+fn change_task(
+    txn: &mut IndexTxn<'_>,
+    object: (BucketId, &ObjectKey),
+    version: VersionId,
+    change: &TaskChange,
+) -> Result<IndexReply, TableError> {
+    reject!(check_bucket_and_key(txn, object)?);
+    let found_version = versions::find(txn.table, object, Some(VersionRef::Id(version)))?;
+    let Some(FoundVersion {
+        mut row,
+        is_current,
+    }) = found_version.filter(|found_version| is_tracked(&found_version.row.manifest))
+    else {
+        return Ok(Err(IndexRejection::NoSuchVersion));
+    };
+    let (bucket, task_id) = (object.0, TaskId::new(object.0, object.1.as_str(), version));
+    let pending_task = queue::get(txn.table, TaskState::Pending, task_id)?;
+    let has_revision = |revision: &u64| {
+        pending_task
+            .as_ref()
+            .is_some_and(|task| task.revision == *revision)
+    };
+    let new_status = match change {
+        TaskChange::Claim { expected, attempt } => {
+            let is_own = |old_attempt: &Attempt| old_attempt.holder == attempt.holder;
+            let Some(mut task) = pending_task.filter(|task| {
+                task.attempt == *expected || task.attempt.as_ref().is_some_and(is_own)
+            }) else {
+                return Ok(Err(IndexRejection::PreconditionFailed));
+            };
+            task.attempt = Some(attempt.clone());
+            queue::update_pending(txn.table, bucket, &task)?;
+            return Ok(Ok(IndexDone::Done));
+        }
+        TaskChange::Complete {
+            revision,
+            replica_id,
+            now_ms,
+        } => {
+            queue::set_replica_id(txn.table, task_id, replica_id.as_ref())?;
+            if has_revision(revision) {
+                queue::take_any(txn.table, task_id)?;
+                ReplicationStatus::Completed
+            } else {
+                // The worker has sent outdated attributes, possibly after another worker sent the
+                // current ones.
+                enqueue(txn, object, &mut row, *now_ms)?;
+                ReplicationStatus::Pending
+            }
+        }
+        TaskChange::Fail { revision, error } => {
+            let is_current_revision = has_revision(revision);
+            let Some(mut task) = pending_task.filter(|_| is_current_revision) else {
+                return Ok(Ok(IndexDone::Done));
+            };
+            queue::take_any(txn.table, task_id)?;
+            task.error = error.chars().take(ERROR_CHARS_MAX).collect();
+            queue::insert(txn.table, bucket, TaskState::Failed, &task)?;
+            ReplicationStatus::Failed
+        }
+        TaskChange::Retry => {
+            let Some(task) = queue::get(txn.table, TaskState::Failed, task_id)? else {
+                return Ok(Ok(IndexDone::Done));
+            };
+            enqueue(txn, object, &mut row, task.since_ms)?;
+            ReplicationStatus::Pending
+        }
+    };
+    new_status.write_to(&mut row.manifest.headers);
+    row.put(txn.table, row.row_key(object, is_current))?;
+    Ok(Ok(IndexDone::Done))
+}
+
+/// Makes a version pending under a new revision. An existing task keeps its age and its attempt.
+/// The caller stores `row`.
+fn enqueue(
+    txn: &mut IndexTxn<'_>,
+    (bucket, key): (BucketId, &ObjectKey),
+    row: &mut VersionRow,
+    now_ms: u64,
+) -> Result<(), TableError> {
+    let mut task = new_task(txn, key, row, now_ms);
+    let task_id = TaskId::new(bucket, key.as_str(), row.attributes.id);
+    if let Some(old_task) = queue::take_any(txn.table, task_id)? {
+        (task.since_ms, task.attempt) = (old_task.since_ms, old_task.attempt);
+    }
+    ReplicationStatus::Pending.write_to(&mut row.manifest.headers);
+    queue::insert(txn.table, bucket, TaskState::Pending, &task)
+}
+
+fn new_task(txn: &IndexTxn<'_>, key: &ObjectKey, row: &VersionRow, since_ms: u64) -> Task {
+    Task {
+        key: key.clone(),
+        version: row.attributes.id,
+        size: row.manifest.size,
+        since_ms,
+        revision: txn.log_index,
+        attempt: None,
+        error: String::new(),
+    }
+}
+
+/// Queues the next batch of existing versions, including completed ones, which the destination may
+/// have lost. Follows the order of a version listing, which a version keeps when it becomes current
+/// or noncurrent during the scan.
+fn scan_batch(
+    txn: &mut IndexTxn<'_>,
+    bucket: BucketId,
+    scan: &Scan,
+    now_ms: u64,
+) -> Result<(), TableError> {
+    if !scan.filters.iter().any(|filter| filter.includes_existing) {
+        return queue::update_backlog(txn.table, bucket, |backlog| {
+            (backlog.scan_id, backlog.scan_cursor) = (scan.id, None);
+        });
+    }
+    let backlog = queue::load_backlog(txn.table, bucket)?;
+    let mut cursor = match backlog.scan_cursor {
+        _ if backlog.scan_id != scan.id => None,
+        None => return Ok(()),
+        cursor => cursor,
+    };
+    let request = VersionsRequest {
+        bucket,
+        prefix: String::new(),
+        delimiter: None,
+        after: cursor
+            .take()
+            .map(|(key, id)| (key, Some(VersionRef::Id(id)))),
+        limit: BATCH_VERSIONS as u32,
+        with_tags: true,
+    };
+    let page = list_versions::list(txn.table, &request)?;
+    for entry in page.entries {
+        let VersionListEntry::Version(entry) = entry else {
+            continue;
+        };
+        let (attributes, mut filters) = (&entry.attributes, scan.filters.iter());
+        let is_selected = filters
+            .find(|filter| filter.matches(&entry.key, attributes))
+            .is_some_and(|filter| filter.includes_existing && filter.includes(attributes));
+        let version = Some(VersionRef::Id(attributes.id));
+        if is_selected
+            && let Ok(key) = ObjectKey::new(&entry.key)
+            && let Some(FoundVersion {
+                mut row,
+                is_current,
+            }) = versions::find(txn.table, (bucket, &key), version)?
+            && ReplicationStatus::from_headers(&row.manifest.headers)
+                != Some(ReplicationStatus::Replica)
+        {
+            enqueue(txn, (bucket, &key), &mut row, now_ms)?;
+            row.put(txn.table, row.row_key((bucket, &key), is_current))?;
+        }
+        cursor = Some((entry.key, entry.attributes.id));
+    }
+    queue::update_backlog(txn.table, bucket, |backlog| {
+        backlog.scan_id = scan.id;
+        backlog.scan_cursor = cursor.filter(|_| page.is_truncated);
+    })
+}
+
+/// Removes the next batch of tasks, and the backlog with the last one.
+fn discard_batch(txn: &mut IndexTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
+    let tasks = queue::first_tasks(txn.table, bucket, BATCH_VERSIONS)?;
+    for task in &tasks {
+        let object = (bucket, &task.key);
+        let task_id = TaskId::new(bucket, task.key.as_str(), task.version);
+        queue::take_any(txn.table, task_id)?;
+        let version = Some(VersionRef::Id(task.version));
+        let Some(FoundVersion {
+            mut row,
+            is_current,
+        }) = versions::find(txn.table, object, version)?
+        else {
+            continue;
+        };
+        // Keep track of an existing replica, so that a later configuration does not duplicate it.
+        if queue::replica_id(txn.table, task_id)?.is_some() {
+            ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
+        } else {
+            ReplicationStatus::remove_from(&mut row.manifest.headers);
+        }
+        row.put(txn.table, row.row_key(object, is_current))?;
+    }
+    if tasks.len() < BATCH_VERSIONS {
+        queue::remove_backlog(txn.table, bucket);
+    }
+    Ok(())
+}

@@ -1,0 +1,338 @@
+//! The rows of the replication queue: tasks, their index by age, the ids of replicas, and each
+//! bucket's counts.
+
+use crate::state::index::slots;
+use crate::state::keys::{self, tag};
+use crate::state::rows;
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::replication::{
+    BACKLOGS_MAX, BacklogView, ReplicationBacklog, Task, TaskCount, TaskPage, TaskState, TaskView,
+};
+use tenfour_types::{BucketId, ObjectKey, VersionId};
+
+/// Maximum number of tasks per response.
+const PAGE_TASKS_MAX: usize = 128;
+
+/// The second byte of a row key, which the bucket id follows.
+#[derive(Clone, Copy)]
+enum RowKind {
+    /// `ReplicationBacklog`.
+    Backlog = 0,
+    /// Key, version → `Task`. A key's oldest version sorts first.
+    Pending = 1,
+    /// Like `Pending`.
+    Failed = 2,
+    /// `Task::since_ms`, key, version → key, for each pending task.
+    ByAge = 3,
+    /// Key, version → the version id at a destination that assigns its own.
+    ReplicaId = 4,
+}
+
+impl From<TaskState> for RowKind {
+    fn from(state: TaskState) -> Self {
+        match state {
+            TaskState::Pending => Self::Pending,
+            TaskState::Failed => Self::Failed,
+        }
+    }
+}
+
+impl RowKind {
+    fn bucket_prefix(self, bucket: BucketId) -> Vec<u8> {
+        [&[tag::REPLICATION, self as u8][..], &bucket.0.to_be_bytes()].concat()
+    }
+
+    fn key_prefix(self, bucket: BucketId, key: &str) -> Vec<u8> {
+        keys::with_terminated_text(self.bucket_prefix(bucket), key)
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct TaskId<'a> {
+    bucket: BucketId,
+    key: &'a str,
+    version: VersionId,
+}
+
+impl<'a> TaskId<'a> {
+    pub(super) fn new(bucket: BucketId, key: &'a str, version: VersionId) -> Self {
+        Self {
+            bucket,
+            key,
+            version,
+        }
+    }
+
+    fn of(bucket: BucketId, task: &'a Task) -> Self {
+        Self::new(bucket, task.key.as_str(), task.version)
+    }
+
+    fn row_key(self, kind: RowKind) -> Vec<u8> {
+        self.append_to(kind.bucket_prefix(self.bucket))
+    }
+
+    fn age_row_key(self, since_ms: u64) -> Vec<u8> {
+        let mut prefix = RowKind::ByAge.bucket_prefix(self.bucket);
+        prefix.extend(since_ms.to_be_bytes());
+        self.append_to(prefix)
+    }
+
+    fn append_to(self, prefix: Vec<u8>) -> Vec<u8> {
+        let mut row_key = keys::with_terminated_text(prefix, self.key);
+        let (is_own, order) = self.version.rank();
+        row_key.push(u8::from(is_own));
+        row_key.extend(order.to_be_bytes());
+        row_key.extend(self.version.nonce.to_be_bytes());
+        if let Some(foreign) = self.version.foreign {
+            row_key.extend(foreign.as_str().as_bytes());
+        }
+        row_key
+    }
+}
+
+pub(super) fn get(
+    table: &dyn Table,
+    state: TaskState,
+    task_id: TaskId<'_>,
+) -> Result<Option<Task>, TableError> {
+    rows::get(table, Space::State, &task_id.row_key(state.into()))
+}
+
+/// Adds the task of a version that has none.
+pub(super) fn insert(
+    table: &mut dyn TableMut,
+    bucket: BucketId,
+    state: TaskState,
+    task: &Task,
+) -> Result<(), TableError> {
+    let task_id = TaskId::of(bucket, task);
+    rows::put(table, Space::State, task_id.row_key(state.into()), task)?;
+    if state == TaskState::Pending {
+        let age_row_key = task_id.age_row_key(task.since_ms);
+        rows::put(table, Space::State, age_row_key, &task.key)?;
+    }
+    update_backlog(table, bucket, |backlog| {
+        let count = count_of(backlog, state);
+        count.versions += 1;
+        count.bytes = count.bytes.saturating_add(task.size);
+    })
+}
+
+/// Overwrites a pending task, whose age and size must be unchanged.
+pub(super) fn update_pending(
+    table: &mut dyn TableMut,
+    bucket: BucketId,
+    task: &Task,
+) -> Result<(), TableError> {
+    let row_key = TaskId::of(bucket, task).row_key(RowKind::Pending);
+    rows::put(table, Space::State, row_key, task)
+}
+
+/// Removes and returns a version's task, whether it is pending or failed.
+pub(super) fn take_any(
+    table: &mut dyn TableMut,
+    task_id: TaskId<'_>,
+) -> Result<Option<Task>, TableError> {
+    for state in [TaskState::Pending, TaskState::Failed] {
+        let Some(task) = get(table, state, task_id)? else {
+            continue;
+        };
+        table.remove(Space::State, &task_id.row_key(state.into()));
+        if state == TaskState::Pending {
+            table.remove(Space::State, &task_id.age_row_key(task.since_ms));
+        }
+        update_backlog(table, task_id.bucket, |backlog| {
+            let count = count_of(backlog, state);
+            count.versions = count.versions.saturating_sub(1);
+            count.bytes = count.bytes.saturating_sub(task.size);
+        })?;
+        return Ok(Some(task));
+    }
+    Ok(None)
+}
+
+fn count_of(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut TaskCount {
+    match state {
+        TaskState::Pending => &mut backlog.pending,
+        TaskState::Failed => &mut backlog.failed,
+    }
+}
+
+pub(super) fn replica_id(
+    table: &dyn Table,
+    task_id: TaskId<'_>,
+) -> Result<Option<String>, TableError> {
+    rows::get(table, Space::State, &task_id.row_key(RowKind::ReplicaId))
+}
+
+pub(super) fn set_replica_id(
+    table: &mut dyn TableMut,
+    task_id: TaskId<'_>,
+    new_id: Option<&String>,
+) -> Result<(), TableError> {
+    let row_key = task_id.row_key(RowKind::ReplicaId);
+    match new_id {
+        Some(new_id) => rows::put(table, Space::State, row_key, new_id)?,
+        // Look first, to leave no tombstone for each version whose replica has our id.
+        None if replica_id(table, task_id)?.is_some() => table.remove(Space::State, &row_key),
+        None => {}
+    }
+    Ok(())
+}
+
+pub(super) fn load_backlog(
+    table: &dyn Table,
+    bucket: BucketId,
+) -> Result<ReplicationBacklog, TableError> {
+    let row_key = RowKind::Backlog.bucket_prefix(bucket);
+    Ok(rows::get(table, Space::State, &row_key)?.unwrap_or_default())
+}
+
+pub(super) fn update_backlog(
+    table: &mut dyn TableMut,
+    bucket: BucketId,
+    update: impl FnOnce(&mut ReplicationBacklog),
+) -> Result<(), TableError> {
+    let mut backlog = load_backlog(table, bucket)?;
+    update(&mut backlog);
+    // No worker runs for an empty queue, so none would clear the error.
+    if backlog.pending.versions == 0 {
+        backlog.error.clear();
+    }
+    let row_key = RowKind::Backlog.bucket_prefix(bucket);
+    rows::put(table, Space::State, row_key, &backlog)
+}
+
+pub(super) fn remove_backlog(table: &mut dyn TableMut, bucket: BucketId) {
+    table.remove(Space::State, &RowKind::Backlog.bucket_prefix(bucket));
+}
+
+/// Returns up to `limit` rows that start with `prefix` and sort after `after`, with their keys.
+fn rows_after<T: DeserializeOwned>(
+    table: &dyn Table,
+    prefix: &[u8],
+    after: Option<&[u8]>,
+    limit: usize,
+) -> Result<Vec<(Vec<u8>, T)>, TableError> {
+    let start = after.map(|row_key| [row_key, &[0]].concat());
+    let start = start.as_deref().unwrap_or_default().max(prefix);
+    let mut found_rows = Vec::new();
+    rows::scan_prefix(table, Space::State, prefix, start, &mut |row_key, value| {
+        found_rows.push((row_key.to_vec(), rows::decode(value)?));
+        Ok(if found_rows.len() < limit {
+            ScanControl::Continue
+        } else {
+            ScanControl::Stop
+        })
+    })?;
+    Ok(found_rows)
+}
+
+/// Returns up to `limit` tasks of any state.
+pub(super) fn first_tasks(
+    table: &dyn Table,
+    bucket: BucketId,
+    limit: usize,
+) -> Result<Vec<Task>, TableError> {
+    let mut tasks = rows_after(table, &RowKind::Pending.bucket_prefix(bucket), None, limit)?;
+    if tasks.len() < limit {
+        let prefix = RowKind::Failed.bucket_prefix(bucket);
+        tasks.extend(rows_after(table, &prefix, None, limit - tasks.len())?);
+    }
+    Ok(tasks.into_iter().map(|(_, task)| task).collect())
+}
+
+pub(in crate::state::index) fn list_backlogs(
+    table: &dyn Table,
+    after: Option<BucketId>,
+) -> Result<Vec<BacklogView>, TableError> {
+    let prefix = [tag::REPLICATION, RowKind::Backlog as u8];
+    let after = after.map(|bucket| RowKind::Backlog.bucket_prefix(bucket));
+    let backlogs: Vec<(_, ReplicationBacklog)> =
+        rows_after(table, &prefix, after.as_deref(), BACKLOGS_MAX)?;
+    let mut views = Vec::new();
+    for (row_key, backlog) in backlogs {
+        let bucket = BucketId(number_at(&row_key, prefix.len())?);
+        let mut oldest_pending_ms = None;
+        if backlog.pending.versions > 0 {
+            let age_prefix = RowKind::ByAge.bucket_prefix(bucket);
+            if let Some((row_key, _)) = rows_after::<ObjectKey>(table, &age_prefix, None, 1)?.pop()
+            {
+                oldest_pending_ms = Some(number_at(&row_key, age_prefix.len())?);
+            }
+        }
+        views.push(BacklogView {
+            bucket,
+            backlog,
+            oldest_pending_ms,
+        });
+    }
+    Ok(views)
+}
+
+fn number_at(row_key: &[u8], offset: usize) -> Result<u64, TableError> {
+    let bytes = row_key.get(offset..).and_then(<[u8]>::first_chunk);
+    bytes
+        .map(|bytes| u64::from_be_bytes(*bytes))
+        .ok_or_else(|| TableError::Corrupt("a replication row has a malformed key".into()))
+}
+
+pub(in crate::state::index) fn list_tasks(
+    table: &dyn Table,
+    bucket: BucketId,
+    state: TaskState,
+    after: Option<&[u8]>,
+) -> Result<TaskPage, TableError> {
+    let mut listed_tasks = match state {
+        TaskState::Pending => pending_tasks(table, bucket, after)?,
+        TaskState::Failed => {
+            let prefix = RowKind::Failed.bucket_prefix(bucket);
+            rows_after(table, &prefix, after, PAGE_TASKS_MAX)?
+        }
+    };
+    let next = listed_tasks
+        .get(PAGE_TASKS_MAX - 1)
+        .map(|(cursor, _)| cursor.clone());
+    if let Some(owned_slots) = slots::ownership_filter(table)? {
+        listed_tasks.retain(|(_, task)| owned_slots.owns_key(bucket, task.key.as_str()));
+    }
+    let mut tasks = Vec::new();
+    for (_, task) in listed_tasks {
+        let task_id = TaskId::of(bucket, &task);
+        let prefix = RowKind::ReplicaId.key_prefix(bucket, task_id.key);
+        let own_row_key = task_id.row_key(RowKind::ReplicaId);
+        let newer_replica = rows_after(table, &prefix, Some(&own_row_key), 1)?.pop();
+        tasks.push(TaskView {
+            replica_id: replica_id(table, task_id)?,
+            newer_replica_id: newer_replica.map(|(_, id)| id),
+            task,
+        });
+    }
+    Ok(TaskPage { tasks, next })
+}
+
+/// Returns pending tasks with their cursors. Each entry of the index by age stands for its key's
+/// oldest version that the page does not have yet, because a destination that assigns its own ids
+/// orders versions by their arrival.
+fn pending_tasks(
+    table: &dyn Table,
+    bucket: BucketId,
+    after: Option<&[u8]>,
+) -> Result<Vec<(Vec<u8>, Task)>, TableError> {
+    let age_prefix = RowKind::ByAge.bucket_prefix(bucket);
+    let (mut tasks, mut last_row_keys) = (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
+    for (cursor, key) in rows_after::<ObjectKey>(table, &age_prefix, after, PAGE_TASKS_MAX)? {
+        let prefix = RowKind::Pending.key_prefix(bucket, key.as_str());
+        let last_row_key = last_row_keys.get(&key).map(Vec::as_slice);
+        let Some((row_key, task)) = rows_after(table, &prefix, last_row_key, 1)?.pop() else {
+            return Err(TableError::Corrupt(
+                "the replication queue's index names a task that is missing".into(),
+            ));
+        };
+        last_row_keys.insert(key, row_key);
+        tasks.push((cursor, task));
+    }
+    Ok(tasks)
+}

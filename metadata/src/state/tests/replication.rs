@@ -1,0 +1,343 @@
+//! Tests of the replication queue.
+
+use super::splits::{key_names, split, trim};
+use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes};
+use tenfour_metadata_client::api::Envelope;
+use tenfour_metadata_client::api::index::replication::{
+    Attempt, BacklogView, Filter, QueueChange, ReplicationStatus, Scan, Task, TaskChange,
+    TaskState, TaskView,
+};
+use tenfour_metadata_client::api::index::{
+    AttributeChange, DeleteConditions, Fence, IndexCommand, IndexDone, IndexQuery, IndexRejection,
+    IndexReply, IndexResponse, NewVersion, Precondition,
+};
+use tenfour_types::limits::KEY_SLOTS;
+use tenfour_types::{Body, CommandId, ConfigVersion, LeaseId, VersionId, VersionRef, Versioning};
+
+use ReplicationStatus::{Completed, Failed, Pending};
+
+/// Returns an unused command id. `manifest` uses its sequence number as the version's time.
+fn next_id(replica: &Replica) -> CommandId {
+    id(1, replica.applied_index)
+}
+
+fn new_version() -> NewVersion {
+    NewVersion {
+        versioning: Versioning::Enabled,
+        nonce: 9,
+        ..NewVersion::default()
+    }
+}
+
+fn put(replica: &mut Replica, name: &str, status: Option<ReplicationStatus>) -> VersionId {
+    let id = next_id(replica);
+    let (stripes, extents) = stripes(id, 10);
+    let mut manifest = manifest(id, 10, etag(1), Body::Extents(extents));
+    if let Some(status) = status {
+        status.write_to(&mut manifest.headers);
+    }
+    let command = IndexCommand::PutVersion {
+        bucket: BUCKET,
+        key: key(name),
+        precondition: Precondition::None,
+        manifest,
+        stripes,
+        new_version: new_version(),
+    };
+    match replica.run(id, command) {
+        Ok(IndexDone::Version(version)) => version,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn delete(replica: &mut Replica, name: &str, version: VersionId, is_expiry: bool) -> IndexReply {
+    let command = IndexCommand::DeleteVersion {
+        bucket: BUCKET,
+        key: key(name),
+        version: Some(VersionRef::Id(version)),
+        conditions: DeleteConditions {
+            is_noncurrent: is_expiry,
+            ..DeleteConditions::default()
+        },
+        marker: new_version(),
+        deleted_ms: 0,
+        bypass_governance: false,
+    };
+    replica.run(next_id(replica), command)
+}
+
+fn set_legal_hold(replica: &mut Replica, name: &str) {
+    let command = IndexCommand::ChangeAttributes {
+        bucket: BUCKET,
+        key: key(name),
+        version: None,
+        change: AttributeChange::LegalHold(true),
+        notification: None,
+    };
+    replica.run(next_id(replica), command).unwrap();
+}
+
+fn change_queue(replica: &mut Replica, change: QueueChange) -> IndexReply {
+    let bucket = BUCKET;
+    replica.run(
+        id(0, 0),
+        IndexCommand::ChangeReplicationQueue { bucket, change },
+    )
+}
+
+fn change_task(replica: &mut Replica, task: &Task, change: TaskChange) -> IndexReply {
+    let change = QueueChange::Task {
+        key: task.key.clone(),
+        version: task.version,
+        change,
+    };
+    change_queue(replica, change)
+}
+
+fn complete(replica: &mut Replica, task: &Task, replica_id: &str) {
+    let change = TaskChange::Complete {
+        revision: task.revision,
+        replica_id: Some(replica_id.to_owned()),
+        now_ms: 1000,
+    };
+    change_task(replica, task, change).unwrap();
+}
+
+fn tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
+    let (mut views, mut after) = (Vec::new(), None);
+    loop {
+        let bucket = BUCKET;
+        let query = IndexQuery::ReplicationTasks {
+            bucket,
+            state,
+            after,
+        };
+        let IndexResponse::ReplicationTasks(page) = replica.query(&query) else {
+            panic!("unexpected response type")
+        };
+        views.extend(page.tasks);
+        after = page.next;
+        if after.is_none() {
+            return views;
+        }
+    }
+}
+
+fn pending(replica: &Replica) -> Vec<Task> {
+    let views = tasks(replica, TaskState::Pending);
+    views.into_iter().map(|view| view.task).collect()
+}
+
+fn backlog(replica: &Replica) -> Option<BacklogView> {
+    match replica.query(&IndexQuery::ReplicationBacklogs { after: None }) {
+        IndexResponse::ReplicationBacklogs(mut views) => views.pop(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Returns the numbers of pending and of failed versions.
+fn counts(replica: &Replica) -> (u64, u64) {
+    let backlog = backlog(replica).unwrap().backlog;
+    (backlog.pending.versions, backlog.failed.versions)
+}
+
+fn status(replica: &Replica, name: &str) -> Option<ReplicationStatus> {
+    let query = IndexQuery::Version {
+        bucket: BUCKET,
+        key: key(name),
+        version: None,
+        range: None,
+        part: None,
+    };
+    let IndexResponse::Object(Some(view)) = replica.query(&query) else {
+        panic!("{name} is missing")
+    };
+    ReplicationStatus::from_headers(&view.manifest.headers)
+}
+
+#[test]
+fn versions_without_a_pending_status_leave_no_rows() {
+    let mut replica = Replica::new();
+    put(&mut replica, "plain", None);
+    put(&mut replica, "copy", Some(ReplicationStatus::Replica));
+    set_legal_hold(&mut replica, "plain");
+    set_legal_hold(&mut replica, "copy");
+    assert_eq!(backlog(&replica), None);
+}
+
+#[test]
+fn change_during_a_transfer_keeps_the_version_pending() {
+    let mut replica = Replica::new();
+    put(&mut replica, "a", Some(Pending));
+    let first_task = pending(&replica).remove(0);
+    set_legal_hold(&mut replica, "a");
+    complete(&mut replica, &first_task, "remote-1");
+    assert_eq!(status(&replica, "a"), Some(Pending));
+    assert_eq!(
+        backlog(&replica).unwrap().oldest_pending_ms,
+        Some(first_task.since_ms)
+    );
+
+    let view = tasks(&replica, TaskState::Pending).remove(0);
+    assert_eq!(view.replica_id.as_deref(), Some("remote-1"));
+    complete(&mut replica, &view.task, "remote-1");
+    assert_eq!(
+        (status(&replica, "a"), counts(&replica)),
+        (Some(Completed), (0, 0))
+    );
+    set_legal_hold(&mut replica, "a");
+    assert_eq!(
+        (status(&replica, "a"), counts(&replica)),
+        (Some(Pending), (1, 0))
+    );
+}
+
+#[test]
+fn failed_version_is_counted_until_it_is_retried_or_deleted() {
+    let mut replica = Replica::new();
+    let version = put(&mut replica, "a", Some(Pending));
+    let task = pending(&replica).remove(0);
+    let failure = TaskChange::Fail {
+        revision: task.revision,
+        error: "too large".into(),
+    };
+    for _ in 0..2 {
+        change_task(&mut replica, &task, failure.clone()).unwrap();
+    }
+    assert_eq!(
+        (status(&replica, "a"), counts(&replica)),
+        (Some(Failed), (0, 1))
+    );
+    assert_eq!(
+        tasks(&replica, TaskState::Failed)[0].task.error,
+        "too large"
+    );
+    change_task(&mut replica, &task, TaskChange::Retry).unwrap();
+    assert_eq!(
+        (status(&replica, "a"), counts(&replica)),
+        (Some(Pending), (1, 0))
+    );
+    delete(&mut replica, "a", version, false).unwrap();
+    assert_eq!((counts(&replica), pending(&replica)), ((0, 0), Vec::new()));
+}
+
+#[test]
+fn only_one_of_two_gateways_claims_a_task() {
+    let mut replica = Replica::new();
+    put(&mut replica, "a", Some(Pending));
+    let task = pending(&replica).remove(0);
+    let claim = |holder| TaskChange::Claim {
+        expected: None,
+        attempt: Attempt {
+            holder: LeaseId(holder),
+            expires_ms: 5,
+            previous_id: None,
+            upload_id: None,
+        },
+    };
+    let replies = [1, 2, 1].map(|holder| change_task(&mut replica, &task, claim(holder)).err());
+    assert_eq!(
+        replies,
+        [None, Some(IndexRejection::PreconditionFailed), None]
+    );
+}
+
+#[test]
+fn lifecycle_rules_wait_for_replication() {
+    let mut replica = Replica::new();
+    let old_version = put(&mut replica, "a", Some(Pending));
+    put(&mut replica, "a", Some(Pending));
+    let expire = |replica: &mut Replica| delete(replica, "a", old_version, true).err();
+    assert_eq!(
+        expire(&mut replica),
+        Some(IndexRejection::PreconditionFailed)
+    );
+    let task = pending(&replica).remove(0);
+    complete(&mut replica, &task, "remote-1");
+    assert_eq!(expire(&mut replica), None);
+}
+
+#[test]
+fn scan_queues_selected_versions_oldest_first_within_a_key() {
+    let mut replica = Replica::new();
+    for number in 0..600 {
+        put(&mut replica, &format!("in/{number:03}"), None);
+    }
+    put(&mut replica, "in/copy", Some(ReplicationStatus::Replica));
+    put(&mut replica, "out", None);
+    let older_version = put(&mut replica, "in/twice", None);
+    let newer_version = put(&mut replica, "in/twice", Some(Pending));
+    let filter = Filter {
+        prefix: "in/".into(),
+        includes_existing: true,
+        ..Filter::default()
+    };
+    let scan = QueueChange::Scan {
+        scan: Scan {
+            id: 7,
+            filters: vec![filter],
+        },
+        now_ms: 5000,
+    };
+    change_queue(&mut replica, scan.clone()).unwrap();
+    assert!(backlog(&replica).unwrap().backlog.scan_cursor.is_some());
+    change_queue(&mut replica, scan).unwrap();
+    assert_eq!(backlog(&replica).unwrap().backlog.scan_cursor, None);
+    assert_eq!(counts(&replica), (602, 0));
+
+    // The newer version was queued first, but the older one takes its turn.
+    let first_task = pending(&replica).remove(0);
+    assert_eq!(first_task.version, older_version);
+    complete(&mut replica, &first_task, "remote-1");
+    assert_eq!(pending(&replica)[0].version, newer_version);
+}
+
+#[test]
+fn queue_is_discarded_only_under_the_current_configuration() {
+    let mut replica = Replica::new();
+    put(&mut replica, "a", Some(Pending));
+    replica.fence(Fence::Config(ConfigVersion(2)));
+    let mut discard = |config| {
+        let (bucket, change) = (BUCKET, QueueChange::Discard);
+        replica.apply(&Envelope {
+            id: id(0, 0),
+            config: ConfigVersion(config),
+            command: IndexCommand::ChangeReplicationQueue { bucket, change },
+        })
+    };
+    assert!(matches!(
+        discard(1),
+        Err(IndexRejection::StaleConfig { .. })
+    ));
+    discard(2).unwrap();
+    assert_eq!((status(&replica, "a"), backlog(&replica)), (None, None));
+}
+
+#[test]
+fn split_leaves_each_task_in_the_group_of_its_key() {
+    let mut parent = Replica::new();
+    parent.fence(Fence::Slots(vec![GROUP; usize::from(KEY_SLOTS)]));
+    parent
+        .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
+        .unwrap();
+    parent.count_usage(u32::MAX);
+    let (parent_keys, child_keys) = (key_names(5, false), key_names(7, true));
+    for name in parent_keys.iter().chain(&child_keys) {
+        put(&mut parent, name, Some(Pending));
+    }
+    let marker_command = IndexCommand::AddReplicatedMarker {
+        bucket: BUCKET,
+        key: key(&child_keys[0]),
+        conditions: DeleteConditions::default(),
+        marker: new_version(),
+        deleted_ms: 900,
+    };
+    parent.run(next_id(&parent), marker_command).unwrap();
+    let mut child = split(&mut parent, |_| {});
+    for (replica, task_count) in [(&mut parent, 5), (&mut child, 8)] {
+        assert_eq!(pending(replica).len(), task_count);
+        trim(replica);
+        assert_eq!(pending(replica).len(), task_count);
+        assert_eq!(counts(replica), (task_count as u64, 0));
+    }
+}
