@@ -11,12 +11,14 @@ use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsReques
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPage, ListRequest};
 use tenfour_ops::NotReady;
 use tenfour_ops::encryption::EncryptionSettings;
+use tenfour_ops::replication::DestinationCheck;
 use tenfour_ops::transfer::{
     Authorize, AuthorizedBucket, BatchLookup, BodyStream, Destination, OpenObject, PutResult,
     ReadError, ReadRange, Source, WriteError,
 };
 use tenfour_ops::{AdminHandles, Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
 use tenfour_outbound::events::EventTargets;
+use tenfour_remote::replication::Checker;
 use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
 #[async_trait::async_trait]
@@ -44,6 +46,13 @@ impl Backend for Gateway {
 
     fn event_targets(&self) -> Arc<EventTargets> {
         self.shared.event_targets.clone()
+    }
+
+    fn destination_check(&self) -> Option<Arc<dyn DestinationCheck>> {
+        Some(Arc::new(Checker {
+            metadata: self.metadata().clone(),
+            keys: self.shared.keys.clone(),
+        }))
     }
 
     fn keys(&self) -> Arc<KeyManager> {

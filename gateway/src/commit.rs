@@ -20,8 +20,8 @@ use tenfour_metadata_client::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
 use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
-use tenfour_ops::trace;
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
+use tenfour_ops::{replication, trace};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId,
@@ -140,7 +140,11 @@ impl Gateway {
             }
             let ticket = self.lease().allocate_command();
             let command_id = ticket.id();
-            let command = make_command(&authorization.bucket, command_id);
+            let command = replication::prepare(
+                make_command(&authorization.bucket, command_id),
+                &authorization.bucket.settings,
+                self.metadata().level(),
+            );
             let group = self.metadata().group_of(authorization.bucket.id, key);
             let envelope = Envelope {
                 id: command_id,

@@ -19,7 +19,7 @@ from s3_clients import constraint, run_checks
 
 MODEL = botocore.session.get_session().get_service_model("s3")
 
-# Operations that fail as a whole, so that their headers and elements do not matter.
+# Operations that fail as a whole, so that their headers and elements do not matter. Replication fails without a remote; cli/tests/replication.py has one.
 UNSUPPORTED = re.compile(
     r".*(Abac|Annotation|DefaultStorageClass|Metadata).*|(Get|Put|Delete)Bucket(Analytics|IntelligentTiering|Inventory|Metrics)Configuration"
     r"|(Get|Put)Bucket(Website|Replication)|CreateSession|GetObjectTorrent|GetPart|ListDirectoryBuckets|RenameObject|RestoreObject"

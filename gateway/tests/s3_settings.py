@@ -406,9 +406,9 @@ def settings_that_need_no_action_come_back(w):
 @check
 def settings_that_would_need_one_are_refused_with_a_reason(w):
     name = bucket(w)
-    rule = {"ID": "a", "Status": "Enabled", "Prefix": "", "Destination": {"Bucket": "arn:aws:s3:::b"}}
+    rule = {"ID": "a", "Status": "Enabled", "Prefix": "", "Destination": {"Bucket": "arn:aws:s3:::copy", "Account": "111111111111"}}
     for word, call, options in [
-        ("replication", w.s3.put_bucket_replication, {"ReplicationConfiguration": {"Role": "r", "Rules": [rule]}}),
+        ("owner of replicas", w.s3.put_bucket_replication, {"ReplicationConfiguration": {"Role": "r", "Rules": [rule]}}),
         ("website hosting", w.s3.put_bucket_website, {"WebsiteConfiguration": {"IndexDocument": {"Suffix": "i"}}}),
         ("acceleration", w.s3.put_bucket_accelerate_configuration, {"AccelerateConfiguration": {"Status": "Enabled"}}),
         ("metrics", w.s3.put_bucket_metrics_configuration, {"Id": "a", "MetricsConfiguration": {"Id": "a"}}),

@@ -5,3 +5,4 @@
 
 pub mod client;
 pub mod remotes;
+pub mod replication;

@@ -22,7 +22,7 @@ const NAME_BYTES_MAX: usize = 63;
 const ATTEMPTS_MAX: usize = 10;
 /// The bucket settings that link a bucket to a remote. Each is a JSON object whose field `remote`
 /// has the remote's name.
-const LINK_DOCUMENTS: [&str; 1] = ["import"];
+const LINK_DOCUMENTS: [&str; 2] = ["import", "replication"];
 
 /// A configured remote.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

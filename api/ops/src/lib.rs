@@ -39,6 +39,7 @@ pub mod pinned;
 pub mod policy_check;
 pub mod reading;
 pub mod rejection;
+pub mod replication;
 pub mod requester;
 pub mod retention;
 pub mod sessions;
@@ -96,6 +97,10 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the configured targets for bucket notifications.
     fn event_targets(&self) -> Arc<EventTargets> {
         Arc::default()
+    }
+    /// Returns the check of replication destinations, or `None` if replication does not run.
+    fn destination_check(&self) -> Option<Arc<dyn replication::DestinationCheck>> {
+        None
     }
     /// Returns the manager that wraps the data keys of encrypted objects.
     fn keys(&self) -> Arc<KeyManager> {

@@ -318,21 +318,21 @@ impl Requester {
         }
     }
 
-    /// Authorizes the use of an encryption key by policies alone: bucket ownership grants no access
-    /// to keys. Only denials are audited, so that an allowed request is logged under its S3 action
-    /// rather than under the KMS action.
-    pub fn authorize_key_use(
+    /// Authorizes the use of an encryption key or a remote by policies alone: bucket ownership
+    /// grants no access to them. Only denials are audited, so that an allowed request is logged
+    /// under its S3 action.
+    pub fn authorize_use(
         &self,
         config: &Config,
         action: &str,
-        key_arn: &str,
+        arn: &str,
     ) -> Result<(), AccessError> {
         let identity = self.identity(config)?;
         let unaudited_requester = self.unaudited();
         let build_context = || Arc::new(self.condition_context(config, &identity));
         let query = AccessQuery {
             action,
-            resource: key_arn,
+            resource: arn,
         };
         if unaudited_requester.decide(
             &identity_policies(&identity),

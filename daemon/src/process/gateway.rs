@@ -243,6 +243,7 @@ async fn serve(
     let restripe_task = gateway.start_restriping(backup_interval);
     let lifecycle_task = gateway.start_lifecycle();
     let event_delivery_task = gateway.deliver_events();
+    let replication_task = gateway.start_replication();
     let counters_fn = &|| {
         let counters = gateway
             .counters()
@@ -287,6 +288,7 @@ async fn serve(
         repack_task,
         restripe_task,
         event_delivery_task,
+        replication_task,
     ));
 }
 

@@ -15,17 +15,22 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 impl Gateway {
     /// Whether the group is currently assigned to this gateway.
     pub(crate) async fn is_assigned(&self, group: MetaGroupId) -> Result<bool, MetadataError> {
+        Ok(self.assigned_groups().await?.contains(&group))
+    }
+
+    /// Returns the groups that are currently assigned to this gateway.
+    pub(crate) async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError> {
         let metadata = self.metadata();
         let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await?
         else {
             return Err(unexpected_response());
         };
-        let group_position = metadata
-            .index_groups()
-            .iter()
-            .position(|candidate| *candidate == group)
-            .unwrap_or(0);
-        Ok(assigned_gateway(&live_gateways(&status), group_position) == Some(self.lease().id()))
+        let (live_leases, own_lease) = (live_gateways(&status), self.lease().id());
+        let groups = metadata.index_groups().into_iter().enumerate();
+        Ok(groups
+            .filter(|(position, _)| assigned_gateway(&live_leases, *position) == Some(own_lease))
+            .map(|(_, group)| group)
+            .collect())
     }
 }
 

@@ -1,5 +1,5 @@
 //! Background jobs: lifecycle expiration, repacking, restriping, metadata backups, event delivery,
-//! and encryption in place.
+//! replication, and encryption in place.
 //!
 //! `assignment` assigns each metadata group's work to one live gateway.
 
@@ -9,4 +9,5 @@ pub(crate) mod delivery;
 pub mod encrypt;
 pub(crate) mod lifecycle;
 pub(crate) mod repack;
+mod replication;
 pub(crate) mod restripe;

@@ -63,7 +63,7 @@ fn decide(
     match key_manager.restricted_key_arn(config, encryption) {
         Some(key_arn) => actions
             .iter()
-            .try_for_each(|action| requester.authorize_key_use(config, action, &key_arn)),
+            .try_for_each(|action| requester.authorize_use(config, action, &key_arn)),
         None => Ok(()),
     }
 }

@@ -12,6 +12,7 @@ use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_ops::key_usage::KeyUsageRecorder;
+use tenfour_ops::replication::replica::Replica;
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer, Requester};
 use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
@@ -136,6 +137,16 @@ impl S3Access for AccessCheck {
             }
             _ => access_request,
         };
+        let replica = Replica::parse(get_header).map_err(to_s3_error)?;
+        let access_request = match replica {
+            None => access_request,
+            Some(_) => access_request.with_required_action(
+                Replica::required_action(operation, version_id.is_some(), |name| {
+                    get_header(name).is_some()
+                })
+                .map_err(to_s3_error)?,
+            ),
+        };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
         let version = version_id.and_then(|version| version.parse().ok());
         let access_request = self
@@ -150,6 +161,9 @@ impl S3Access for AccessCheck {
             .await
             .map_err(to_s3_error)?;
         context.extensions_mut().insert(access_request);
+        if let Some(replica) = replica {
+            context.extensions_mut().insert(replica);
+        }
         Ok(())
     }
 }

@@ -21,6 +21,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::DeleteConditions;
+use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_ops::copy::{CopySourceSpec, CopyTarget, with_source_tags};
 use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
 use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
@@ -54,6 +55,9 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut object_headers);
+        if let Some(replica) = self.replica(&request.extensions, &access).await? {
+            replica.add_to_headers(&mut object_headers);
+        }
         let (key, precondition) = (
             translate::parse_key(&request.input.key).map_err(to_s3_error)?,
             parse_precondition(&request.input)?,
@@ -108,6 +112,15 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
+        if let Some(replica) = self.replica(&request.extensions, &access).await? {
+            let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+            let version_id = replica.add_marker(&*self.backend, &access, &key).await;
+            return Ok(S3Response::new(DeleteObjectOutput {
+                delete_marker: Some(true),
+                version_id: Some(version_id.map_err(to_s3_error)?),
+                ..DeleteObjectOutput::default()
+            }));
+        }
         let deletion = Deletion {
             key: translate::parse_key(&input.key).map_err(to_s3_error)?,
             version: translate::parse_version_id(input.version_id.as_deref())
@@ -306,7 +319,9 @@ impl Operations {
             let headers = if replaces_metadata {
                 new_headers
             } else {
-                manifest.headers.clone()
+                let mut source_headers = manifest.headers.clone();
+                ReplicationStatus::remove_from(&mut source_headers);
+                source_headers
             };
             // Authorize again with the source's actual tags, since the source may have changed
             // after its tags were first read.

@@ -33,11 +33,6 @@ pub(super) const NO_WEBSITE: FixedError = (
     404,
     "The specified bucket does not have a website configuration",
 );
-pub(super) const NO_REPLICATION: FixedError = (
-    "ReplicationConfigurationNotFoundError",
-    404,
-    "The replication configuration was not found",
-);
 pub(super) const NO_CONFIGURATION: FixedError = (
     "NoSuchConfiguration",
     404,
@@ -48,12 +43,6 @@ pub(super) const WEBSITES_UNSUPPORTED: FixedError = (
     501,
     "Static website hosting is not supported. Put a web server or a CDN that signs its requests \
      in front of the gateway.",
-);
-pub(super) const REPLICATION_UNSUPPORTED: FixedError = (
-    "NotImplemented",
-    501,
-    "Bucket replication is not supported. Copy the bucket instead, for example with `rclone sync` \
-     or `aws s3 sync`.",
 );
 pub(super) const REPORTS_UNSUPPORTED: FixedError = (
     "NotImplemented",

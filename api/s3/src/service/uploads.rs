@@ -58,6 +58,9 @@ impl Operations {
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(to_s3_error)?;
+        if let Some(replica) = self.replica(&request.extensions, &access).await? {
+            replica.add_to_headers(&mut headers);
+        }
         let input = request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let checksum = parse_upload_checksum(

@@ -15,7 +15,9 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry};
 use tenfour_ops::listing::{self, PageRequest};
-use tenfour_ops::{attributes, buckets};
+use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
+use tenfour_ops::{attributes, buckets, replication};
+use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{VersionId, Versioning};
 
 impl Operations {
@@ -34,10 +36,17 @@ impl Operations {
             Versioning::Suspended => Some(BucketVersioningStatus::SUSPENDED),
         };
         let status = status.map(BucketVersioningStatus::from_static);
-        Ok(S3Response::new(GetBucketVersioningOutput {
+        let mut response = S3Response::new(GetBucketVersioningOutput {
             status,
             ..Default::default()
-        }))
+        });
+        if self.backend.feature_level() >= REMOTES_LEVEL
+            && let Some(bucket) = self.backend.config().buckets.get(access.bucket())
+            && let Ok(fingerprint) = bucket_fingerprint(bucket).parse()
+        {
+            response.headers.insert(FINGERPRINT_HEADER, fingerprint);
+        }
+        Ok(response)
     }
 
     pub(super) async fn on_put_bucket_versioning(
@@ -71,6 +80,20 @@ impl Operations {
                 )));
             }
         };
+        if versioning == Versioning::Suspended
+            && self
+                .get_setting(&access, replication::DOCUMENT_NAME)
+                .await?
+                .is_some()
+        {
+            let message = "A replication configuration is present on this bucket, so you cannot change \
+                 the versioning state. To change the versioning state, first delete the \
+                 replication configuration.";
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::InvalidBucketState,
+                message,
+            )));
+        }
         let change = BucketChange::Versioning(versioning);
         buckets::change_settings(&*self.backend, &access, change)
             .await

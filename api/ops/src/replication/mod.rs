@@ -1,0 +1,300 @@
+//! Bucket replication: the configuration, and which changes it queues. The metadata groups keep the
+//! queue, and the crate `tenfour-remote` sends it. [`replica`] is the receiving side.
+
+pub mod replica;
+
+use crate::now_ms;
+use crate::rejection::Rejection;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings};
+pub use tenfour_metadata_client::api::index::replication::DOCUMENT_NAME;
+use tenfour_metadata_client::api::index::replication::{Filter, ReplicationStatus, Scan};
+use tenfour_metadata_client::api::{Bucket, IndexCommand, Precondition};
+use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::{Attributes, Level, Versioning};
+
+/// Allows replicating into a bucket of a remote, with the operator's credentials for that remote.
+pub const USE_REMOTE_ACTION: &str = "tenfour:UseRemote";
+
+/// A bucket of a remote.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Destination {
+    pub remote: String,
+    pub bucket: String,
+}
+
+impl Destination {
+    /// The resource of [`USE_REMOTE_ACTION`].
+    pub fn arn(&self) -> String {
+        format!("arn:aws:tenfour:::remote/{self}")
+    }
+}
+
+impl std::fmt::Display for Destination {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}/{}", self.remote, self.bucket)
+    }
+}
+
+/// Checks a destination before a configuration is stored.
+#[async_trait::async_trait]
+pub trait DestinationCheck: Send + Sync {
+    /// Fails unless `destination` exists, keeps versions, and can receive replicas of `source`.
+    async fn check(&self, source: &Bucket, destination: &Destination) -> Result<(), Rejection>;
+}
+
+/// An enabled rule.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Rule {
+    pub filter: Filter,
+    /// The storage class of replicas; `None` keeps that of each version.
+    pub storage_class: Option<String>,
+    /// The destination's key for replicas of SSE-KMS versions; `None` for its default key.
+    pub kms_key_id: Option<String>,
+}
+
+/// A bucket's replication configuration, as stored in its settings.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ReplicationConfig {
+    /// Flattened, because the links to a remote are found by the field `remote`.
+    #[serde(flatten)]
+    pub destination: Destination,
+    /// Highest priority first.
+    pub rules: Vec<Rule>,
+    /// The document that GetBucketReplication returns.
+    pub xml: String,
+    /// Changes whenever the existing versions must be scanned again.
+    scan_id: u64,
+    /// Whether the scan includes the existing versions of all rules, at an operator's request.
+    is_resync: bool,
+}
+
+impl ReplicationConfig {
+    /// Creates the successor of `previous`. Existing versions are scanned again only if that could
+    /// select other versions, or send them elsewhere.
+    pub fn new(
+        destination: Destination,
+        rules: Vec<Rule>,
+        xml: String,
+        previous: Option<&Self>,
+    ) -> Self {
+        let has_same_selection = |previous: &&Self| {
+            let previous_filters = previous.rules.iter().map(|rule| &rule.filter);
+            previous.destination == destination
+                && previous_filters.eq(rules.iter().map(|rule| &rule.filter))
+        };
+        let (scan_id, is_resync) = match previous.filter(has_same_selection) {
+            Some(previous) => (previous.scan_id, previous.is_resync),
+            None => (new_scan_id(), false),
+        };
+        Self {
+            destination,
+            rules,
+            xml,
+            scan_id,
+            is_resync,
+        }
+    }
+
+    /// Returns a bucket's configuration, which is parsed once and cached in `settings`.
+    pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
+        let text = settings.documents.get(DOCUMENT_NAME)?;
+        // Parsing cannot fail, because only `to_change` writes this document.
+        let parse = || serde_json::from_str::<Self>(text).unwrap_or_default();
+        Some(settings.memo.get_or_init(parse))
+    }
+
+    pub fn to_change(&self) -> BucketChange {
+        BucketChange::Document {
+            name: DOCUMENT_NAME.to_owned(),
+            text: Some(serde_json::to_string(self).unwrap_or_default()),
+        }
+    }
+
+    /// Returns a configuration that queues every version that a rule selects, whatever its age.
+    pub fn with_resync(&self) -> Self {
+        Self {
+            scan_id: new_scan_id(),
+            is_resync: true,
+            ..self.clone()
+        }
+    }
+
+    pub fn scan_id(&self) -> u64 {
+        self.scan_id
+    }
+
+    pub fn scan(&self) -> Scan {
+        let to_filter = |rule: &Rule| Filter {
+            includes_existing: rule.filter.includes_existing || self.is_resync,
+            ..rule.filter.clone()
+        };
+        Scan {
+            id: self.scan_id,
+            filters: self.rules.iter().map(to_filter).collect(),
+        }
+    }
+
+    /// Returns the rule that replicates a version.
+    pub fn rule_for(&self, key: &str, attributes: &Attributes) -> Option<&Rule> {
+        let mut rules = self.rules.iter();
+        rules
+            .find(|rule| rule.filter.matches(key, attributes))
+            .filter(|rule| rule.filter.includes(attributes))
+    }
+}
+
+fn new_scan_id() -> u64 {
+    rand::random::<u64>().max(1)
+}
+
+/// Adapts a command that may add a version: orders the version by time, and queues it if a rule
+/// selects it. The commit is rejected if `settings` are stale, so no version escapes a new rule.
+pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Level) -> IndexCommand {
+    if settings.versioning != Versioning::Enabled || level < REMOTES_LEVEL {
+        return command;
+    }
+    let (key, new_version, manifest) = match &mut command {
+        IndexCommand::PutVersion {
+            key,
+            new_version,
+            manifest,
+            ..
+        }
+        | IndexCommand::CompleteVersion {
+            key,
+            new_version,
+            manifest,
+            ..
+        } => (key, new_version, Some(manifest)),
+        IndexCommand::DeleteVersion {
+            key,
+            version: None,
+            marker,
+            ..
+        } => (key, marker, None),
+        // An imported version is queued like a client's, but a replica is not.
+        IndexCommand::PlaceVersion {
+            key,
+            manifest,
+            attributes,
+            ..
+        } => {
+            if ReplicationStatus::from_headers(&manifest.headers).is_none()
+                && let Some(config) = ReplicationConfig::for_bucket(settings)
+                && config.rule_for(key.as_str(), attributes).is_some()
+            {
+                ReplicationStatus::Pending.write_to(&mut manifest.headers);
+            }
+            return command;
+        }
+        _ => return command,
+    };
+    // Replicas keep their ids, and ids determine which version is current. Log indexes of two
+    // clusters cannot be compared, so without this an old version that arrives after a failover
+    // could hide a newer write.
+    new_version.attributes.id.order = now_ms();
+    let Some(config) = ReplicationConfig::for_bucket(settings) else {
+        return command;
+    };
+    new_version.attributes.is_marker = manifest.is_none();
+    if config
+        .rule_for(key.as_str(), &new_version.attributes)
+        .is_none()
+    {
+        return command;
+    }
+    if let Some(manifest) = manifest {
+        ReplicationStatus::Pending.write_to(&mut manifest.headers);
+    }
+    match command {
+        // As in S3, the markers of lifecycle rules stay here. Only they have this precondition.
+        IndexCommand::DeleteVersion {
+            bucket,
+            key,
+            conditions,
+            marker,
+            deleted_ms,
+            ..
+        } if !matches!(conditions.object, Precondition::Version(_)) => {
+            IndexCommand::AddReplicatedMarker {
+                bucket,
+                key,
+                conditions,
+                marker,
+                deleted_ms,
+            }
+        }
+        command => command,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_metadata_client::api::index::{DeleteConditions, NewVersion};
+    use tenfour_types::{BucketId, CommandId, LeaseId, ObjectKey};
+
+    fn rule(prefix: &str, includes_markers: bool) -> Rule {
+        let filter = Filter {
+            prefix: prefix.to_owned(),
+            includes_markers,
+            ..Filter::default()
+        };
+        Rule {
+            filter,
+            ..Rule::default()
+        }
+    }
+
+    fn config(rules: Vec<Rule>, previous: Option<&ReplicationConfig>) -> ReplicationConfig {
+        ReplicationConfig::new(Destination::default(), rules, String::new(), previous)
+    }
+
+    #[test]
+    fn marker_is_queued_if_the_first_matching_rule_includes_it() {
+        let config = config(vec![rule("a/keep/", false), rule("a/", true)], None);
+        let document = serde_json::to_string(&config).unwrap();
+        let settings = BucketSettings {
+            versioning: Versioning::Enabled,
+            documents: [(DOCUMENT_NAME.to_owned(), document)].into(),
+            ..BucketSettings::default()
+        };
+        let is_queued = |key: &str, precondition| {
+            let command = IndexCommand::DeleteVersion {
+                bucket: BucketId(1),
+                key: ObjectKey::new(key).unwrap(),
+                version: None,
+                conditions: DeleteConditions {
+                    object: precondition,
+                    ..DeleteConditions::default()
+                },
+                marker: NewVersion::default(),
+                deleted_ms: 1,
+                bypass_governance: false,
+            };
+            let command = prepare(command, &settings, Level::NEWEST);
+            matches!(command, IndexCommand::AddReplicatedMarker { .. })
+        };
+        assert!(is_queued("a/1", Precondition::None));
+        assert!(!is_queued("a/keep/1", Precondition::None));
+        assert!(!is_queued("b", Precondition::None));
+        let lifecycle_precondition = Precondition::Version(CommandId {
+            lease: LeaseId(1),
+            sequence: 1,
+        });
+        assert!(!is_queued("a/1", lifecycle_precondition));
+    }
+
+    #[test]
+    fn only_a_changed_selection_or_a_resync_starts_a_new_scan() {
+        let first = config(vec![rule("a/", true)], None);
+        let successor = |prefix| config(vec![rule(prefix, true)], Some(&first));
+        assert_eq!(successor("a/").scan_id(), first.scan_id());
+        assert_ne!(successor("b/").scan_id(), first.scan_id());
+        let resync = first.with_resync().scan();
+        assert_ne!(resync.id, first.scan_id());
+        assert!(resync.filters[0].includes_existing && !first.scan().filters[0].includes_existing);
+    }
+}

@@ -1,0 +1,195 @@
+//! The receiving side of replication between two tenfour clusters.
+//!
+//! A replica is an ordinary PutObject, CreateMultipartUpload or DeleteObject with headers that give
+//! the original's version id, time and ETag. Their names start with `x-amz-`, so a signature must
+//! cover them. A replica that the key already has is rejected with `PreconditionFailed`.
+
+use super::DOCUMENT_NAME;
+use crate::conditions::parse_etag;
+use crate::identity::VersionIdentity;
+use crate::rejection::Rejection;
+use crate::requester::AccessRequest;
+use crate::transfer::{Authorize as _, AuthorizedBucket};
+use crate::{Backend, OpError};
+use tenfour_metadata_client::api::index::replication::ReplicationStatus;
+use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
+use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versioning};
+
+/// The version id, as a listing marker, which includes the position of a null or imported version.
+const VERSION_HEADER: &str = "x-amz-tenfour-replica-version";
+/// `Last-Modified`, in milliseconds since the Unix epoch.
+const MODIFIED_HEADER: &str = "x-amz-tenfour-replica-modified";
+const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
+/// Response header of GetBucketVersioning, with the [`bucket_fingerprint`]. It tells a sender that
+/// the bucket accepts replicas with their identity.
+pub const FINGERPRINT_HEADER: &str = "x-tenfour-bucket";
+
+const PRECONDITION_HEADERS: [&str; 4] = [
+    "if-match",
+    "if-none-match",
+    "x-amz-if-match-last-modified-time",
+    "x-amz-if-match-size",
+];
+
+/// The end of the year 9999, after which dates cannot be formatted.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Distinguishes a bucket from those of other clusters, under whatever address it is reached.
+pub fn bucket_fingerprint(bucket: &Bucket) -> String {
+    format!("{}-{}-{}", bucket.name, bucket.id.0, bucket.created_ms)
+}
+
+/// Returns the headers with which a sender passes on an identity.
+pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)> {
+    let mut headers = vec![
+        (VERSION_HEADER, identity.id.to_marker()),
+        (MODIFIED_HEADER, identity.modified_ms.to_string()),
+    ];
+    headers.extend(identity.etag.map(|etag| (ETAG_HEADER, etag.to_string())));
+    headers
+}
+
+/// The identity that a request gives its version.
+#[derive(Clone, Debug)]
+pub struct Replica(VersionIdentity);
+
+impl Replica {
+    /// Returns `None` for an ordinary request.
+    pub fn parse(get_header: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, Rejection> {
+        let [version, modified, etag] =
+            [VERSION_HEADER, MODIFIED_HEADER, ETAG_HEADER].map(get_header);
+        if version.is_none() && modified.is_none() && etag.is_none() {
+            return Ok(None);
+        }
+        let invalid = |name: &str| {
+            let message = format!("The header {name} of a replica is missing or invalid.");
+            Rejection::new("InvalidArgument", message)
+        };
+        let id = match version.and_then(|text| text.parse().ok()) {
+            // Later writes of the key need higher orders.
+            Some(VersionRef::Id(id)) if id.foreign.is_some() || id.order <= TIME_MS_MAX => id,
+            _ => return Err(invalid(VERSION_HEADER)),
+        };
+        let modified_ms = modified
+            .and_then(|text| text.parse::<u64>().ok())
+            .filter(|modified_ms| *modified_ms <= TIME_MS_MAX)
+            .ok_or_else(|| invalid(MODIFIED_HEADER))?;
+        let etag = etag.map(|text| parse_etag(&text).ok_or_else(|| invalid(ETAG_HEADER)));
+        Ok(Some(Self(VersionIdentity {
+            id,
+            modified_ms,
+            etag: etag.transpose()?,
+            ..VersionIdentity::default()
+        })))
+    }
+
+    /// Returns the action that a replica needs in addition to those of its operation.
+    pub fn required_action(
+        operation: &str,
+        has_version_id: bool,
+        has_header: impl Fn(&str) -> bool,
+    ) -> Result<&'static str, Rejection> {
+        match operation {
+            _ if PRECONDITION_HEADERS.into_iter().any(has_header) => Err(Rejection::new(
+                "InvalidRequest",
+                "A replica cannot have a precondition.",
+            )),
+            "PutObject" | "CreateMultipartUpload" => Ok("s3:ReplicateObject"),
+            "DeleteObject" if !has_version_id => Ok("s3:ReplicateDelete"),
+            _ => Err(Rejection::new(
+                "InvalidRequest",
+                "Only a new object, a new upload or a delete marker can be a replica.",
+            )),
+        }
+    }
+
+    /// Fails unless the request's bucket can receive replicas.
+    pub async fn check_bucket(
+        backend: &dyn Backend,
+        access: &AccessRequest,
+    ) -> Result<(), Rejection> {
+        let check = |config: &Config| -> Result<(), Rejection> {
+            let settings = config.bucket_settings(access.check(config)?.id);
+            let message = if backend.feature_level() < REMOTES_LEVEL {
+                "The cluster cannot receive replicas until its upgrade is finished."
+            } else if settings.versioning != Versioning::Enabled {
+                "The bucket cannot receive replicas, because its versioning is not enabled."
+            } else if settings.documents.contains_key(DOCUMENT_NAME) {
+                "The bucket cannot receive replicas, because it has a replication configuration \
+                 of its own: two-way replication is not supported."
+            } else {
+                return Ok(());
+            };
+            Err(Rejection::new("InvalidBucketState", message))
+        };
+        if check(&backend.config()).is_ok() {
+            return Ok(());
+        }
+        check(&*backend.refresh_config().await?)
+    }
+
+    /// Marks a new object or upload as this replica.
+    pub fn add_to_headers(&self, headers: &mut Headers) {
+        self.0.add_to_headers(headers);
+        ReplicationStatus::Replica.write_to(headers);
+    }
+
+    /// Commits this replica as a delete marker, and returns its version id.
+    pub async fn add_marker(
+        &self,
+        backend: &dyn Backend,
+        access: &AccessRequest,
+        key: &ObjectKey,
+    ) -> Result<String, OpError> {
+        let build_command = |bucket: &AuthorizedBucket, command_id| {
+            let mut manifest = Manifest::delete_marker(command_id, self.0.modified_ms);
+            ReplicationStatus::Replica.write_to(&mut manifest.headers);
+            IndexCommand::PlaceVersion {
+                bucket: bucket.id,
+                key: key.clone(),
+                manifest,
+                stripes: Vec::new(),
+                attributes: Attributes {
+                    id: self.0.id,
+                    is_marker: true,
+                    ..Attributes::default()
+                },
+            }
+        };
+        backend.commit(access, key, &build_command).await?;
+        Ok(self.0.id.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_types::VersionId;
+
+    fn parse(headers: &[(&str, String)]) -> Result<Option<VersionIdentity>, Rejection> {
+        let get_header = |name: &str| {
+            let header = headers.iter().find(|(header_name, _)| *header_name == name);
+            header.map(|(_, value)| value.clone())
+        };
+        Ok(Replica::parse(get_header)?.map(|replica| replica.0))
+    }
+
+    #[test]
+    fn identity_round_trips_unless_it_is_out_of_range() {
+        let identity = |order, modified_ms| VersionIdentity {
+            id: VersionId::new(order, 0),
+            modified_ms,
+            etag: parse_etag(&format!("{}-3", "ab".repeat(16))),
+            ..VersionIdentity::default()
+        };
+        assert_eq!(parse(&[]), Ok(None));
+        assert_eq!(
+            parse(&request_headers(&identity(7, 5))),
+            Ok(Some(identity(7, 5)))
+        );
+        assert!(parse(&request_headers(&identity(7, 5))[1..]).is_err());
+        assert!(parse(&request_headers(&identity(u64::MAX, 5))).is_err());
+        assert!(parse(&request_headers(&identity(7, u64::MAX))).is_err());
+    }
+}

@@ -1,0 +1,447 @@
+//! Handlers for a bucket's replication configuration.
+
+use super::operations::{Operations, access_request};
+use super::settings::{malformed_xml, parse_document, serialize_document};
+use crate::errors::{Rejection, custom_rejection, to_s3_error};
+use hyper::http::Extensions;
+use s3s::dto::{
+    self, DeleteBucketReplicationInput, DeleteBucketReplicationOutput, GetBucketReplicationInput,
+    GetBucketReplicationOutput, PutBucketReplicationInput, PutBucketReplicationOutput,
+    ReplicationConfiguration, ReplicationRule,
+};
+use s3s::{S3Request, S3Response, S3Result};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use tenfour_metadata_client::api::cluster::BucketChange;
+use tenfour_metadata_client::api::index::replication::Filter;
+use tenfour_ops::replication::replica::Replica;
+use tenfour_ops::replication::{
+    DOCUMENT_NAME, Destination, ReplicationConfig, Rule, USE_REMOTE_ACTION,
+};
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::{OpError, attributes, buckets};
+use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::limits::KEY_BYTES_MAX;
+use tenfour_types::{BucketName, Versioning};
+
+/// Maximum number of rules per bucket. Each write is compared with all of them.
+const RULES_MAX: usize = 100;
+/// Maximum length of a rule id, in characters.
+const ID_CHARS_MAX: usize = 255;
+
+impl Operations {
+    /// Returns the identity that a request from another cluster gives its version.
+    pub(super) async fn replica(
+        &self,
+        extensions: &Extensions,
+        access: &AccessRequest,
+    ) -> S3Result<Option<Replica>> {
+        let replica = extensions.get::<Replica>().cloned();
+        if replica.is_some() {
+            Replica::check_bucket(&*self.backend, access)
+                .await
+                .map_err(to_s3_error)?;
+        }
+        Ok(replica)
+    }
+
+    pub(super) async fn on_get_bucket_replication(
+        &self,
+        request: S3Request<GetBucketReplicationInput>,
+    ) -> S3Result<S3Response<GetBucketReplicationOutput>> {
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(to_s3_error)?;
+        let config = ReplicationConfig::for_bucket(&settings).ok_or_else(|| {
+            let message = "The replication configuration was not found";
+            to_s3_error(custom_rejection(
+                "ReplicationConfigurationNotFoundError",
+                404,
+                message,
+            ))
+        })?;
+        Ok(S3Response::new(GetBucketReplicationOutput {
+            replication_configuration: Some(parse_document(&config.xml).map_err(to_s3_error)?),
+        }))
+    }
+
+    pub(super) async fn on_put_bucket_replication(
+        &self,
+        request: S3Request<PutBucketReplicationInput>,
+    ) -> S3Result<S3Response<PutBucketReplicationOutput>> {
+        let access = access_request(&request, &request.input.bucket)?;
+        self.set_replication(&access, request.input.replication_configuration)
+            .await
+            .map_err(to_s3_error)?;
+        Ok(S3Response::new(PutBucketReplicationOutput::default()))
+    }
+
+    async fn set_replication(
+        &self,
+        access: &AccessRequest,
+        mut document: ReplicationConfiguration,
+    ) -> Result<(), Rejection> {
+        let level = self.backend.feature_level();
+        if level < REMOTES_LEVEL {
+            return Err(OpError::LevelTooLow(format!(
+                "Replication needs feature level {REMOTES_LEVEL}, but the cluster is at level \
+                 {level}. Retry after the upgrade."
+            ))
+            .into());
+        }
+        let (destination, rules) = parse_configuration(&mut document)?;
+        let bucket = buckets::find(&*self.backend, access).await?;
+        let config = self.backend.config();
+        let settings = config.bucket_settings(bucket.id);
+        if settings.versioning != Versioning::Enabled {
+            return Err(invalid_request(
+                "Versioning must be 'Enabled' on the bucket to apply a replication configuration",
+            ));
+        }
+        let (requester, arn) = (access.requester(), destination.arn());
+        if requester
+            .authorize_use(&config, USE_REMOTE_ACTION, &arn)
+            .is_err()
+        {
+            let message = format!(
+                "Replicating to {destination} requires the action {USE_REMOTE_ACTION} on {arn}."
+            );
+            return Err(Rejection::new("AccessDenied", message));
+        }
+        let Some(destination_check) = self.backend.destination_check() else {
+            let message = "This gateway does not run replication.";
+            return Err(Rejection::new("NotImplemented", message));
+        };
+        destination_check.check(&bucket, &destination).await?;
+        let previous = ReplicationConfig::for_bucket(&settings);
+        let xml = serialize_document(&document)?;
+        let new_config = ReplicationConfig::new(destination, rules, xml, previous.as_deref());
+        Ok(buckets::change_settings(&*self.backend, access, new_config.to_change()).await?)
+    }
+
+    pub(super) async fn on_delete_bucket_replication(
+        &self,
+        request: S3Request<DeleteBucketReplicationInput>,
+    ) -> S3Result<S3Response<DeleteBucketReplicationOutput>> {
+        let access = access_request(&request, &request.input.bucket)?;
+        // Without a configuration, commit nothing, so that this works at every feature level.
+        if self.get_setting(&access, DOCUMENT_NAME).await?.is_some() {
+            let change = BucketChange::Document {
+                name: DOCUMENT_NAME.to_owned(),
+                text: None,
+            };
+            buckets::change_settings(&*self.backend, &access, change)
+                .await
+                .map_err(to_s3_error)?;
+        }
+        Ok(S3Response::new(DeleteBucketReplicationOutput::default()))
+    }
+}
+
+fn invalid_request(message: impl Into<String>) -> Rejection {
+    Rejection::new("InvalidRequest", message.into())
+}
+
+fn invalid_argument(message: impl Into<String>) -> Rejection {
+    Rejection::new("InvalidArgument", message.into())
+}
+
+/// Validates a configuration, and gives each rule an id. Returns the enabled rules, highest
+/// priority first.
+fn parse_configuration(
+    document: &mut ReplicationConfiguration,
+) -> Result<(Destination, Vec<Rule>), Rejection> {
+    let bucket_arn = match &document.rules[..] {
+        [first_rule, other_rules @ ..] if other_rules.len() < RULES_MAX => {
+            first_rule.destination.bucket.clone()
+        }
+        _ => {
+            return Err(invalid_request(format!(
+                "A replication configuration must have 1 to {RULES_MAX} rules."
+            )));
+        }
+    };
+    let (mut ids, mut priorities, mut rules) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    for input in &mut document.rules {
+        let id = input.id.take().filter(|id| !id.is_empty());
+        let id = id.unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>()));
+        if id.chars().count() > ID_CHARS_MAX || !ids.insert(id.clone()) {
+            return Err(invalid_argument(format!(
+                "Rule IDs must be unique, and at most {ID_CHARS_MAX} characters long."
+            )));
+        }
+        input.id = Some(id);
+        if input
+            .priority
+            .is_some_and(|priority| !priorities.insert(priority))
+        {
+            return Err(invalid_request("Found duplicate priority."));
+        }
+        if input.destination.bucket != bucket_arn {
+            return Err(not_supported(
+                "Replication to more than one destination",
+                "give all rules the same destination bucket",
+            ));
+        }
+        let rule = parse_rule(input)?;
+        if is_enabled(input.status.as_str())? {
+            rules.push((input.priority, rule));
+        }
+    }
+    rules.sort_by_key(|(priority, _)| Reverse(*priority));
+    let destination = parse_destination(&document.role, &bucket_arn)?;
+    Ok((
+        destination,
+        rules.into_iter().map(|(_, rule)| rule).collect(),
+    ))
+}
+
+/// The role names the remote. It may have the form of an IAM role's ARN, on which tools such as
+/// Terraform insist.
+fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Rejection> {
+    let role_name = role
+        .strip_prefix("arn:aws:iam::")
+        .and_then(|rest| rest.split_once(":role/"));
+    let remote = role_name.map_or(role, |(_, name)| name);
+    if remote.is_empty() || remote.contains([':', '/']) {
+        return Err(invalid_argument(
+            "The Role must name a remote that an operator has added, as NAME or as \
+             arn:aws:iam::ACCOUNT:role/NAME.",
+        ));
+    }
+    let bucket = bucket_arn
+        .strip_prefix("arn:aws:s3:::")
+        .filter(|name| BucketName::new(name).is_ok())
+        .ok_or_else(|| invalid_argument("The destination Bucket must be arn:aws:s3:::NAME."))?;
+    Ok(Destination {
+        remote: remote.to_owned(),
+        bucket: bucket.to_owned(),
+    })
+}
+
+fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
+    reject_unsupported_options(input)?;
+    let (prefix, tags) = parse_selection(input)?;
+    let marker_status = input
+        .delete_marker_replication
+        .as_ref()
+        .and_then(|markers| markers.status.as_ref());
+    let includes_markers = match marker_status {
+        Some(status) => is_enabled(status.as_str())?,
+        // S3's original schema, which has no Filter, always replicates delete markers.
+        None => input.filter.is_none(),
+    };
+    if includes_markers && !tags.is_empty() {
+        return Err(invalid_request(
+            "Delete marker replication is not supported if any Tag filter is specified.",
+        ));
+    }
+    let kms_selection = input
+        .source_selection_criteria
+        .as_ref()
+        .and_then(|criteria| criteria.sse_kms_encrypted_objects.as_ref());
+    let existing = input.existing_object_replication.as_ref();
+    let filter = Filter {
+        prefix,
+        tags,
+        includes_markers,
+        includes_kms: kms_selection.map_or(Ok(true), |kms| is_enabled(kms.status.as_str()))?,
+        includes_existing: existing
+            .map_or(Ok(false), |existing| is_enabled(existing.status.as_str()))?,
+    };
+    let destination = &input.destination;
+    let storage_class = destination.storage_class.as_ref();
+    let encryption = destination.encryption_configuration.as_ref();
+    let rule = Rule {
+        filter,
+        storage_class: storage_class.map(|class| class.as_str().to_owned()),
+        kms_key_id: encryption.and_then(|encryption| encryption.replica_kms_key_id.clone()),
+    };
+    // Both are sent as header values.
+    let mut header_values = rule.storage_class.iter().chain(&rule.kms_key_id);
+    if header_values
+        .any(|text| text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()))
+    {
+        return Err(invalid_argument(
+            "StorageClass and ReplicaKmsKeyID must be printable ASCII without spaces.",
+        ));
+    }
+    Ok(rule)
+}
+
+/// Returns a rule's prefix and tags.
+fn parse_selection(input: &ReplicationRule) -> Result<(String, Vec<(String, String)>), Rejection> {
+    let (prefix, tags): (_, &[dto::Tag]) = match &input.filter {
+        None => (input.prefix.as_ref(), &[]),
+        Some(_) if input.prefix.is_some() => {
+            return Err(malformed_xml(
+                "a rule cannot have both a Prefix and a Filter",
+            ));
+        }
+        Some(filter) => match (&filter.and, &filter.prefix, &filter.tag) {
+            (Some(and), None, None) => {
+                (and.prefix.as_ref(), and.tags.as_deref().unwrap_or_default())
+            }
+            (None, prefix, None) => (prefix.as_ref(), &[]),
+            (None, None, Some(tag)) => (None, std::slice::from_ref(tag)),
+            _ => {
+                return Err(malformed_xml(
+                    "a Filter must have only one of Prefix, Tag and And",
+                ));
+            }
+        },
+    };
+    let prefix = prefix.cloned().unwrap_or_default();
+    if prefix.len() > KEY_BYTES_MAX {
+        return Err(invalid_argument(format!(
+            "A rule's prefix cannot be longer than {KEY_BYTES_MAX} bytes."
+        )));
+    }
+    let to_pair = |tag: &dto::Tag| {
+        let (name, value) = (tag.key.clone(), tag.value.clone());
+        (name.unwrap_or_default(), value.unwrap_or_default())
+    };
+    let tags: Vec<_> = tags.iter().map(to_pair).collect();
+    attributes::check_tags(&tags, attributes::OBJECT_TAGS_MAX)?;
+    Ok((prefix, tags))
+}
+
+fn reject_unsupported_options(input: &ReplicationRule) -> Result<(), Rejection> {
+    let (destination, criteria) = (&input.destination, input.source_selection_criteria.as_ref());
+    if let Some(modifications) =
+        criteria.and_then(|criteria| criteria.replica_modifications.as_ref())
+        && is_enabled(modifications.status.as_str())?
+    {
+        return Err(not_supported(
+            "ReplicaModifications, which is for two-way replication,",
+            "replicate in one direction",
+        ));
+    }
+    if let Some(time_control) = &destination.replication_time
+        && is_enabled(time_control.status.as_str())?
+    {
+        return Err(not_supported(
+            "Replication Time Control",
+            "set an alert on tenfour_replication_oldest_pending_seconds instead",
+        ));
+    }
+    if let Some(metrics) = &destination.metrics {
+        // Metrics are always collected, so only the status's spelling matters.
+        is_enabled(metrics.status.as_str())?;
+        if metrics.event_threshold.is_some() {
+            return Err(not_supported("EventThreshold", "remove it from Metrics"));
+        }
+    }
+    if destination.account.is_some() || destination.access_control_translation.is_some() {
+        return Err(not_supported(
+            "Changing the owner of replicas",
+            "remove Account and AccessControlTranslation; the remote's credentials write replicas",
+        ));
+    }
+    Ok(())
+}
+
+fn not_supported(feature: &str, advice: &str) -> Rejection {
+    Rejection::new(
+        "NotImplemented",
+        format!("{feature} is not supported: {advice}."),
+    )
+}
+
+fn is_enabled(status: &str) -> Result<bool, Rejection> {
+    match status {
+        "Enabled" => Ok(true),
+        "Disabled" => Ok(false),
+        _ => Err(malformed_xml("a Status must be Enabled or Disabled")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DESTINATION: &str = "<Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination>";
+
+    fn parse(role: &str, rules: &[&str]) -> Result<(Destination, Vec<Rule>), Rejection> {
+        let to_rule = |content: &&str| {
+            let has_destination = content.contains("<Destination>");
+            let destination = if has_destination { "" } else { DESTINATION };
+            format!("<Rule><Status>Enabled</Status>{content}{destination}</Rule>")
+        };
+        let rules: String = rules.iter().map(to_rule).collect();
+        let xml = format!(
+            "<ReplicationConfiguration><Role>{role}</Role>{rules}</ReplicationConfiguration>"
+        );
+        parse_configuration(&mut parse_document(&xml).unwrap())
+    }
+
+    #[test]
+    fn rules_are_ordered_by_priority() {
+        let (destination, rules) = parse(
+            "arn:aws:iam::123456789012:role/west",
+            &[
+                "<Priority>1</Priority><Prefix>old/</Prefix>",
+                "<Priority>2</Priority><Filter><And><Prefix>new/</Prefix>\
+                 <Tag><Key>a</Key><Value>1</Value></Tag></And></Filter>",
+            ],
+        )
+        .unwrap();
+        assert_eq!(destination.to_string(), "west/copy");
+        let summarize = |Rule { filter, .. }: &Rule| {
+            (
+                filter.prefix.clone(),
+                filter.tags.len(),
+                filter.includes_markers,
+            )
+        };
+        assert_eq!(
+            rules.iter().map(summarize).collect::<Vec<_>>(),
+            [("new/".to_owned(), 1, false), ("old/".to_owned(), 0, true)]
+        );
+    }
+
+    #[test]
+    fn invalid_and_unsupported_rules_are_rejected() {
+        let cases: [(&[&str], &str); 9] = [
+            (&["<ID>a</ID>", "<ID>a</ID>"], "InvalidArgument"),
+            (&["<Priority>1</Priority>"; 2], "InvalidRequest"),
+            (&[""; RULES_MAX + 1], "InvalidRequest"),
+            (&["<Prefix>a</Prefix><Filter></Filter>"], "MalformedXML"),
+            (
+                &["<Filter><Tag><Key>a</Key><Value>1</Value></Tag></Filter>\
+                   <DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication>"],
+                "InvalidRequest",
+            ),
+            (
+                &["<Destination><Bucket>http://host/b</Bucket></Destination>"],
+                "InvalidArgument",
+            ),
+            (
+                &[
+                    "",
+                    "<Destination><Bucket>arn:aws:s3:::other</Bucket></Destination>",
+                ],
+                "NotImplemented",
+            ),
+            (
+                &[
+                    "<Destination><Bucket>arn:aws:s3:::copy</Bucket><Account>1</Account></Destination>",
+                ],
+                "NotImplemented",
+            ),
+            (
+                &[
+                    "<SourceSelectionCriteria><ReplicaModifications><Status>Enabled</Status>\
+                   </ReplicaModifications></SourceSelectionCriteria>",
+                ],
+                "NotImplemented",
+            ),
+        ];
+        for (rules, code) in cases {
+            assert_eq!(parse("west", rules).unwrap_err().code(), code, "{rules:?}");
+        }
+        let address_as_role = parse("http://host:9000", &[""]);
+        assert_eq!(address_as_role.unwrap_err().code(), "InvalidArgument");
+    }
+}

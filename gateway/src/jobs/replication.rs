@@ -1,0 +1,29 @@
+//! Runs replication, which `tenfour_remote` implements, in this gateway.
+
+use crate::gateway::Gateway;
+use std::sync::Arc;
+use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_remote::replication::{self, Host, Running};
+use tenfour_types::{LeaseId, MetaGroupId};
+
+impl Gateway {
+    /// Replicates buckets until the result is dropped.
+    pub fn start_replication(&self) -> Running {
+        replication::start(Arc::new(self.clone()))
+    }
+}
+
+#[async_trait::async_trait]
+impl Host for Gateway {
+    fn metadata(&self) -> &Metadata {
+        Gateway::metadata(self)
+    }
+
+    fn lease_id(&self) -> LeaseId {
+        self.lease().id()
+    }
+
+    async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError> {
+        Gateway::assigned_groups(self).await
+    }
+}

@@ -1,0 +1,157 @@
+//! Sends the versions that the metadata groups have queued to their buckets' destinations.
+//!
+//! Each metadata group is served by one gateway, with one lane for each bucket that has work.
+//! A task leaves the queue only after the destination has confirmed the version, so a gateway may
+//! be killed at any point. `transfer` explains why sending a task again creates no duplicate.
+
+mod attributes;
+mod claim;
+mod destination;
+mod failure;
+mod lane;
+mod source;
+mod transfer;
+mod upload;
+
+pub use destination::Checker;
+pub use source::Host;
+
+use lane::Lane;
+use source::Shared;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::index::replication::{
+    DOCUMENT_NAME, QueueChange, ReplicationBacklog,
+};
+use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_ops::replication::ReplicationConfig;
+use tenfour_types::level::REMOTES_LEVEL;
+use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+/// Interval between polls of the queues. Nothing is polled while no bucket is replicated.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the assignment of metadata groups to gateways is cached.
+const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
+/// Maximum interval between searches for the queues of buckets that are no longer replicated.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A background task that is aborted when this is dropped.
+pub struct Running(JoinHandle<()>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Starts replicating, in cooperation with the cluster's other gateways.
+pub fn start(host: Arc<dyn Host>) -> Running {
+    let shared = Arc::new(Shared::new(host));
+    Running(tokio::spawn(async move {
+        tokio::join!(run_lanes(&shared), clean_up(shared.host.metadata()));
+    }))
+}
+
+async fn run_lanes(shared: &Arc<Shared>) {
+    let metadata = shared.host.metadata();
+    let mut lanes = HashMap::<(MetaGroupId, BucketId), Running>::new();
+    let (mut groups, mut assignment_expiry) = (Vec::new(), Instant::now());
+    loop {
+        sleep(POLL_INTERVAL.scaled()).await;
+        let config = metadata.config();
+        if config.buckets_with_document(DOCUMENT_NAME).is_empty() {
+            lanes.clear();
+            continue;
+        }
+        if Instant::now() >= assignment_expiry
+            && let Ok(assigned_groups) = shared.host.assigned_groups().await
+        {
+            (groups, assignment_expiry) =
+                (assigned_groups, Instant::now() + ASSIGNMENT_TTL.scaled());
+        }
+        lanes.retain(|(group, _), lane| groups.contains(group) && !lane.0.is_finished());
+        let polls = groups
+            .iter()
+            .map(|group| buckets_with_work(metadata, &config, *group));
+        for (&group, result) in groups.iter().zip(futures::future::join_all(polls).await) {
+            let buckets = result.unwrap_or_else(|error| {
+                tracing::debug!(%error, %group, "failed to read the replication queues");
+                Vec::new()
+            });
+            for (bucket, work) in buckets {
+                lanes.entry((group, bucket)).or_insert_with(|| {
+                    Running(tokio::spawn(
+                        Lane::new(shared.clone(), group, bucket, work).run(),
+                    ))
+                });
+            }
+        }
+    }
+}
+
+/// Returns the buckets that have pending tasks or an unfinished scan, with their backlogs.
+async fn buckets_with_work(
+    metadata: &Metadata,
+    config: &Config,
+    group: MetaGroupId,
+) -> Result<Vec<(BucketId, ReplicationBacklog)>, MetadataError> {
+    let views = metadata.replication_backlogs(group).await?.into_iter();
+    let mut backlogs: HashMap<_, _> = views.map(|view| (view.bucket, view.backlog)).collect();
+    let with_work = |bucket: &BucketId| {
+        let replication = ReplicationConfig::for_bucket(&config.bucket_settings(*bucket))?;
+        let backlog = backlogs.remove(bucket).unwrap_or_default();
+        let has_work = backlog.pending.versions > 0 || !backlog.has_finished(replication.scan_id());
+        has_work.then_some((*bucket, backlog))
+    };
+    Ok(config
+        .buckets_with_document(DOCUMENT_NAME)
+        .keys()
+        .filter_map(with_work)
+        .collect())
+}
+
+/// Discards the queues of buckets that are no longer replicated, because their tasks would hold up
+/// lifecycle rules for ever. Every gateway does this, so that it needs no assignment.
+async fn clean_up(metadata: &Metadata) {
+    let (mut last_count, mut next_search) = (0, Instant::now() + CLEANUP_INTERVAL.scaled());
+    loop {
+        sleep(POLL_INTERVAL.scaled()).await;
+        let count = metadata.config().buckets_with_document(DOCUMENT_NAME).len();
+        let is_due = count < last_count || Instant::now() >= next_search;
+        last_count = count;
+        if !is_due || metadata.level() < REMOTES_LEVEL {
+            continue;
+        }
+        next_search = Instant::now() + CLEANUP_INTERVAL.scaled();
+        for group in metadata.index_groups() {
+            if let Err(error) = discard_orphans(metadata, group).await {
+                tracing::debug!(%error, %group, "failed to discard unused replication queues");
+            }
+        }
+    }
+}
+
+async fn discard_orphans(metadata: &Metadata, group: MetaGroupId) -> Result<(), MetadataError> {
+    loop {
+        let views = metadata.replication_backlogs(group).await?;
+        if views.is_empty() {
+            return Ok(());
+        }
+        // Read the configuration after the queues, so that it is at least as new as they are.
+        let config = metadata.refresh_config().await?;
+        let replicated_buckets = config.buckets_with_document(DOCUMENT_NAME);
+        let mut buckets = views.iter().map(|view| view.bucket);
+        let Some(bucket) = buckets.find(|bucket| !replicated_buckets.contains_key(bucket)) else {
+            return Ok(());
+        };
+        let discard =
+            metadata.change_replication_queue(group, config.version, bucket, QueueChange::Discard);
+        if discard.await?.is_err() {
+            sleep(POLL_INTERVAL.scaled()).await;
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Sends a version's tags, retention and legal hold to a replica that already exists.
+
+use super::destination::Target;
+use crate::client::{Method, ObjectHead, RemoteError, Request};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use md5::{Digest as _, Md5};
+use tenfour_ops::attributes::{legal_hold_status, retention_mode_name};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::now_ms;
+use tenfour_types::{Attributes, Retention, RetentionMode};
+
+/// A retention that ends sooner than this is not sent, because S3 rejects a date that has passed.
+const RETENTION_MARGIN_MS: u64 = 5_000;
+
+/// Returns a retention, unless it has ended.
+pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
+    let retention = attributes.retention;
+    retention.filter(|retention| retention.until_ms > now_ms() + RETENTION_MARGIN_MS)
+}
+
+/// Changes the attributes of the replica `version_id`, described by `replica`, to `wanted`.
+pub(super) async fn update(
+    target: &Target,
+    (key, version_id): (&str, &str),
+    replica: &ObjectHead,
+    wanted: &Attributes,
+) -> Result<(), RemoteError> {
+    let request = |method, subresource| {
+        let request = target.request(method, key).query(subresource, "");
+        request.query("versionId", version_id)
+    };
+    if !wanted.tags.is_empty() {
+        // Valid tags have no characters that XML would need to escape.
+        let to_xml = |(name, value): &(String, String)| {
+            format!("<Tag><Key>{name}</Key><Value>{value}</Value></Tag>")
+        };
+        let tags: String = wanted.tags.iter().map(to_xml).collect();
+        let document = format!("<Tagging><TagSet>{tags}</TagSet></Tagging>");
+        send_document(request(Method::PUT, "tagging"), document).await?;
+    } else if replica.has_tags {
+        request(Method::DELETE, "tagging").send().await?;
+    }
+    if wanted.hold_was_set && wanted.legal_hold != replica.attributes.legal_hold {
+        let status = legal_hold_status(wanted.legal_hold);
+        let document = format!("<LegalHold><Status>{status}</Status></LegalHold>");
+        send_document(request(Method::PUT, "legal-hold"), document).await?;
+    }
+    let (old, new) = (
+        active_retention(&replica.attributes),
+        active_retention(wanted),
+    );
+    // Some stores keep only whole seconds.
+    let rounded = |retention: Retention| (retention.mode, retention.until_ms / 1000);
+    // Another kind of store applies its bucket's default retention to replicas, which must stay.
+    let is_default = new.is_none() && !target.keeps_identity();
+    if old.map(rounded) == new.map(rounded) || is_default {
+        return Ok(());
+    }
+    let mut request = request(Method::PUT, "retention");
+    if let Some(old) = old.filter(|old| old.mode == RetentionMode::Governance)
+        && new.is_none_or(|new| new.mode != old.mode || new.until_ms < old.until_ms)
+    {
+        request = request.header("x-amz-bypass-governance-retention", "true");
+    }
+    let fields = new.map_or_else(String::new, |Retention { mode, until_ms }| {
+        let (mode, date) = (retention_mode_name(mode), iso_date(until_ms));
+        format!("<Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate>")
+    });
+    send_document(request, format!("<Retention>{fields}</Retention>")).await
+}
+
+async fn send_document(request: Request<'_>, document: String) -> Result<(), RemoteError> {
+    let request = request.header("content-md5", &BASE64.encode(Md5::digest(&document)));
+    request.body(document).send().await.map(drop)
+}

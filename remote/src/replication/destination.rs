@@ -1,0 +1,150 @@
+//! A destination bucket: whether it can receive replicas, and which versions it has.
+
+use crate::client::{
+    ListQuery, ListedVersion, Method, RemoteClient, RemoteError, Request, Response,
+};
+use crate::remotes::Clients;
+use std::sync::Arc;
+use tenfour_kms::KeyManager;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{Bucket, Config};
+use tenfour_ops::rejection::Rejection;
+use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
+use tenfour_ops::replication::{Destination, DestinationCheck};
+use tenfour_types::xml::element_text;
+
+/// A destination bucket that had versioning enabled when it was opened.
+pub(super) struct Target {
+    client: Arc<RemoteClient>,
+    pub(super) destination: Destination,
+    /// Set if the bucket is in a tenfour cluster.
+    fingerprint: Option<String>,
+}
+
+/// The result of looking up a version at the destination.
+pub(super) enum Lookup {
+    Missing,
+    Marker,
+    Object(Box<Response>),
+}
+
+impl Target {
+    pub(super) async fn open(
+        clients: &Clients,
+        keys: &KeyManager,
+        config: &Config,
+        destination: &Destination,
+    ) -> Result<Self, RemoteError> {
+        let client = clients.get(keys, config, &destination.remote).await?;
+        let request = client.request(Method::GET, &destination.bucket, "");
+        let response = request.query("versioning", "").send().await?;
+        let fingerprint = response.header(FINGERPRINT_HEADER).map(str::to_owned);
+        if element_text(&response.text().await?, "Status").as_deref() != Some("Enabled") {
+            return Err(RemoteError::Configuration(
+                "the destination bucket must have versioning enabled".to_owned(),
+            ));
+        }
+        Ok(Self {
+            client,
+            destination: destination.clone(),
+            fingerprint,
+        })
+    }
+
+    /// Whether replicas keep their version id, time and ETag.
+    pub(super) fn keeps_identity(&self) -> bool {
+        self.fingerprint.is_some()
+    }
+
+    pub(super) fn request(&self, method: Method, key: &str) -> Request<'_> {
+        self.client.request(method, &self.destination.bucket, key)
+    }
+
+    pub(super) async fn look_up(&self, key: &str, version_id: &str) -> Result<Lookup, RemoteError> {
+        let request = self
+            .request(Method::HEAD, key)
+            .query("versionId", version_id);
+        let response = request.send_unchecked().await?;
+        match response.status {
+            200 => Ok(Lookup::Object(Box::new(response))),
+            // 400 is for an id in the format of an earlier destination.
+            400 | 404 => Ok(Lookup::Missing),
+            405 => Ok(Lookup::Marker),
+            _ => Err(response.into_error().await),
+        }
+    }
+
+    pub(super) async fn newest_version(
+        &self,
+        key: &str,
+    ) -> Result<Option<ListedVersion>, RemoteError> {
+        // A key sorts before all other keys that it is a prefix of.
+        let query = ListQuery {
+            with_versions: true,
+            prefix: key.to_owned(),
+            limit: 1,
+            ..ListQuery::default()
+        };
+        let listing = self.client.list(&self.destination.bucket, &query).await?;
+        Ok(listing
+            .versions
+            .into_iter()
+            .find(|version| version.key == key))
+    }
+
+    /// Whether the bucket has a configuration, such as `replication`.
+    async fn has_subresource(&self, name: &str) -> Result<bool, RemoteError> {
+        match self.request(Method::GET, "").query(name, "").send().await {
+            Ok(_) => Ok(true),
+            Err(error) if matches!(error.status(), Some(404 | 405 | 501)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Checks destinations for PutBucketReplication.
+pub struct Checker {
+    pub metadata: Metadata,
+    pub keys: Arc<KeyManager>,
+}
+
+impl Checker {
+    async fn check_target(
+        &self,
+        source: &Bucket,
+        destination: &Destination,
+    ) -> Result<(), RemoteError> {
+        let config = self.metadata.config();
+        let target = Target::open(&Clients::default(), &self.keys, &config, destination).await?;
+        let problem = if target.fingerprint == Some(bucket_fingerprint(source)) {
+            "the destination is the source bucket itself"
+        } else if target.has_subresource("replication").await? {
+            "the destination bucket has a replication configuration of its own, and two-way \
+             replication is not supported, because concurrent changes at two sites cannot be \
+             merged without losing some. To reverse the direction, first delete that configuration"
+        } else if config.bucket_settings(source.id).object_lock.is_some()
+            && !target.has_subresource("object-lock").await?
+        {
+            "the source bucket has Object Lock enabled, so the destination bucket needs it too"
+        } else {
+            return Ok(());
+        };
+        Err(RemoteError::Configuration(problem.to_owned()))
+    }
+}
+
+#[async_trait::async_trait]
+impl DestinationCheck for Checker {
+    async fn check(&self, source: &Bucket, destination: &Destination) -> Result<(), Rejection> {
+        self.check_target(source, destination)
+            .await
+            .map_err(|error| {
+                let code = if error.is_transient() {
+                    "ServiceUnavailable"
+                } else {
+                    "InvalidRequest"
+                };
+                Rejection::new(code, format!("Cannot replicate to {destination}: {error}."))
+            })
+    }
+}

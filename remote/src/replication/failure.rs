@@ -1,0 +1,110 @@
+//! Decides whether a version that was not sent stays pending, or is marked as failed.
+
+use crate::client::RemoteError;
+use tenfour_kms::KeyError;
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::IndexRejection;
+use tenfour_ops::OpError;
+use tenfour_ops::transfer::ReadError;
+
+/// Codes of status 400 that say nothing about the version that was sent.
+const GENERAL_ERROR_CODES: [&str; 7] = [
+    "AuthorizationHeaderMalformed",
+    "BadDigest",
+    "ExpiredToken",
+    "IncompleteBody",
+    "InvalidToken",
+    "RequestTimeout",
+    "XMinioAdminBucketQuotaExceeded",
+];
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Failure {
+    /// The version stays pending. This includes wrong credentials and a missing bucket, so that
+    /// replication resumes by itself once an operator has fixed them.
+    Temporary(String),
+    /// Sending this version again would fail in the same way.
+    Permanent(String),
+    /// The version was deleted, or another gateway has its task.
+    Superseded,
+}
+
+impl From<RemoteError> for Failure {
+    fn from(error: RemoteError) -> Self {
+        match &error {
+            RemoteError::Status {
+                status: 400 | 411 | 413 | 501,
+                code,
+                ..
+            } if !GENERAL_ERROR_CODES.contains(&code.as_str()) => {
+                Self::Permanent(error.to_string())
+            }
+            _ => Self::Temporary(error.to_string()),
+        }
+    }
+}
+
+impl From<OpError> for Failure {
+    fn from(error: OpError) -> Self {
+        let reason = format!("failed to read the version: {error}");
+        match error {
+            OpError::Read(ReadError::NoSuchKey | ReadError::NoSuchVersion) | OpError::NoSuchKey => {
+                Self::Superseded
+            }
+            OpError::Key(KeyError::Unavailable(_)) => Self::Temporary(reason),
+            OpError::Key(_) | OpError::Read(ReadError::Undecryptable(_)) => Self::Permanent(reason),
+            _ => Self::Temporary(reason),
+        }
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        OpError::Read(error).into()
+    }
+}
+
+impl From<MetadataError> for Failure {
+    fn from(error: MetadataError) -> Self {
+        Self::Temporary(format!("failed to update the replication queue: {error}"))
+    }
+}
+
+impl From<IndexRejection> for Failure {
+    fn from(rejection: IndexRejection) -> Self {
+        match rejection {
+            IndexRejection::NoSuchVersion | IndexRejection::PreconditionFailed => Self::Superseded,
+            _ => Self::Temporary(format!(
+                "failed to update the replication queue: {rejection}"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_about_the_version_are_permanent() {
+        let is_permanent = |status, code: &str| {
+            let (code, message) = (code.to_owned(), String::new());
+            let error = RemoteError::Status {
+                status,
+                code,
+                message,
+            };
+            matches!(Failure::from(error), Failure::Permanent(_))
+        };
+        assert!(is_permanent(400, "InvalidStorageClass") && is_permanent(501, "NotImplemented"));
+        for (status, code) in [
+            (400, "RequestTimeout"),
+            (403, "InvalidAccessKeyId"),
+            (404, "NoSuchBucket"),
+            (409, "InvalidBucketState"),
+            (503, "SlowDown"),
+        ] {
+            assert!(!is_permanent(status, code), "{code}");
+        }
+    }
+}

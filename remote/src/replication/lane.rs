@@ -1,0 +1,265 @@
+//! Works off one bucket's queue in one metadata group. Keys are sent concurrently, and the versions
+//! of each key in order.
+
+use super::destination::Target;
+use super::failure::Failure;
+use super::source::{Shared, Source};
+use super::transfer::Transfer;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::index::IndexDone;
+use tenfour_metadata_client::api::index::replication::{
+    QueueChange, ReplicationBacklog, TaskState, TaskView,
+};
+use tenfour_ops::replication::ReplicationConfig;
+use tenfour_types::{BucketId, MetaGroupId, ObjectKey, Scaled as _};
+use tokio::task::{self, JoinError, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The next page of tasks is read when fewer keys than this are being sent.
+const KEYS_IN_FLIGHT_MAX: usize = 16;
+/// Delay after a temporary failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Interval between reads of the queue while all its keys are being sent.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks that the destination still keeps versions.
+const TARGET_TTL: Duration = Duration::from_secs(30);
+/// Minimum interval between changes of the reported error.
+const ERROR_TTL: Duration = Duration::from_secs(10);
+
+/// The result of sending a key's versions.
+type KeyResult = Result<(), Failure>;
+
+pub(super) struct Lane {
+    source: Source,
+    group: MetaGroupId,
+    backlog: ReplicationBacklog,
+    /// The destination, and when it must be checked again.
+    target: Option<(Arc<Target>, Instant)>,
+    transfers: JoinSet<KeyResult>,
+    keys_in_flight: HashMap<task::Id, ObjectKey>,
+    /// The last temporary failure, and its time.
+    last_error: Option<(String, Instant)>,
+    error_reported_at: Option<Instant>,
+}
+
+impl Lane {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        group: MetaGroupId,
+        bucket: BucketId,
+        backlog: ReplicationBacklog,
+    ) -> Self {
+        let inherited_error = Some(backlog.error.clone()).filter(|error| !error.is_empty());
+        Self {
+            source: Source { shared, bucket },
+            group,
+            backlog,
+            target: None,
+            transfers: JoinSet::new(),
+            keys_in_flight: HashMap::new(),
+            last_error: inherited_error.map(|error| (error, Instant::now())),
+            error_reported_at: None,
+        }
+    }
+
+    /// Returns when the queue is empty, or the bucket is no longer replicated.
+    pub(super) async fn run(mut self) {
+        let mut cursor = None;
+        loop {
+            match self.step(&mut cursor).await {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to access a replication queue; will retry");
+                    sleep(RETRY_DELAY.scaled()).await;
+                }
+            }
+        }
+    }
+
+    /// Starts sending the next page of tasks. Returns whether there may be more work.
+    async fn step(&mut self, cursor: &mut Option<Vec<u8>>) -> Result<bool, MetadataError> {
+        let (metadata, bucket) = (self.source.host().metadata().clone(), self.source.bucket);
+        let config = metadata.config();
+        let Some(replication) = ReplicationConfig::for_bucket(&config.bucket_settings(bucket))
+        else {
+            return Ok(false);
+        };
+        // Finish the scan first, so that no version is sent before an older one of its key.
+        if !self.backlog.has_finished(replication.scan_id()) {
+            let (scan, now_ms) = (replication.scan(), tenfour_ops::now_ms());
+            let change = QueueChange::Scan { scan, now_ms };
+            match metadata
+                .change_replication_queue(self.group, config.version, bucket, change)
+                .await?
+            {
+                Ok(IndexDone::Scanned { is_finished: true }) => {
+                    (self.backlog.scan_id, self.backlog.scan_cursor) =
+                        (replication.scan_id(), None);
+                }
+                Ok(_) => {}
+                Err(_) => {
+                    sleep(POLL_INTERVAL.scaled()).await;
+                    metadata.refresh_config().await?;
+                }
+            }
+            return Ok(true);
+        }
+        // A key that is in flight now is skipped below, even if it finishes meanwhile, because the
+        // page may have been read before its outcome was recorded.
+        while let Some(result) = self.transfers.try_join_next_with_id() {
+            self.record(result);
+        }
+        self.report_error().await?;
+        let is_first_page = cursor.is_none();
+        let page = metadata
+            .replication_tasks(self.group, bucket, TaskState::Pending, cursor.clone())
+            .await?;
+        if is_first_page
+            && page.tasks.is_empty()
+            && page.next.is_none()
+            && self.transfers.is_empty()
+        {
+            return Ok(false);
+        }
+        let Some(target) = self.open_target(&replication).await else {
+            self.report_error().await?;
+            sleep(RETRY_DELAY.scaled()).await;
+            return Ok(true);
+        };
+        let mut tasks_by_key = BTreeMap::<ObjectKey, Vec<TaskView>>::new();
+        for view in page.tasks {
+            tasks_by_key
+                .entry(view.task.key.clone())
+                .or_default()
+                .push(view);
+        }
+        for key in self.keys_in_flight.values() {
+            tasks_by_key.remove(key);
+        }
+        let is_idle = tasks_by_key.is_empty() && page.next.is_none();
+        for (key, views) in tasks_by_key {
+            while self.transfers.len() >= KEYS_IN_FLIGHT_MAX {
+                self.wait_for_transfer().await;
+                self.report_error().await?;
+            }
+            let transfer = send_key(
+                self.source.clone(),
+                target.clone(),
+                replication.clone(),
+                views,
+            );
+            self.keys_in_flight
+                .insert(self.transfers.spawn(transfer).id(), key);
+        }
+        *cursor = page.next;
+        if is_idle && self.transfers.is_empty() {
+            sleep(POLL_INTERVAL.scaled()).await;
+        } else if is_idle {
+            let _ = timeout(POLL_INTERVAL.scaled(), self.wait_for_transfer()).await;
+        }
+        Ok(true)
+    }
+
+    async fn wait_for_transfer(&mut self) {
+        if let Some(result) = self.transfers.join_next_with_id().await {
+            self.record(result);
+        }
+    }
+
+    fn record(&mut self, result: Result<(task::Id, KeyResult), JoinError>) {
+        let (id, result) =
+            result.unwrap_or_else(|error| (error.id(), Err(Failure::Temporary(error.to_string()))));
+        let key = self.keys_in_flight.remove(&id);
+        match (result, key) {
+            (Err(Failure::Temporary(error)), Some(key)) => {
+                self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
+                // If the whole destination is down, probe it instead of trying every key.
+                self.target = None;
+            }
+            (Ok(()), _) => {
+                // Keep the error of a key that fails again and again while others succeed.
+                self.last_error
+                    .take_if(|(_, failed_at)| failed_at.elapsed() > ERROR_TTL.scaled());
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns `None`, and records why, if the destination cannot receive replicas.
+    async fn open_target(&mut self, replication: &ReplicationConfig) -> Option<Arc<Target>> {
+        if let Some((target, expiry)) = &self.target
+            && target.destination == replication.destination
+            && Instant::now() < *expiry
+        {
+            return Some(target.clone());
+        }
+        let (shared, destination) = (&self.source.shared, &replication.destination);
+        let (keys, config) = (shared.host.keys(), shared.host.config());
+        match Target::open(&shared.clients, &keys, &config, destination).await {
+            Ok(target) => {
+                let target = Arc::new(target);
+                self.target = Some((target.clone(), Instant::now() + TARGET_TTL.scaled()));
+                Some(target)
+            }
+            Err(error) => {
+                self.last_error = Some((error.to_string(), Instant::now()));
+                None
+            }
+        }
+    }
+
+    /// Stores the last error in the backlog, where `status` finds it.
+    async fn report_error(&mut self) -> Result<(), MetadataError> {
+        let error = self
+            .last_error
+            .as_ref()
+            .map_or("", |(error, _)| error)
+            .to_owned();
+        let is_recent = |reported_at: Instant| reported_at.elapsed() < ERROR_TTL.scaled();
+        if error == self.backlog.error || self.error_reported_at.is_some_and(is_recent) {
+            return Ok(());
+        }
+        let (metadata, bucket) = (self.source.host().metadata(), self.source.bucket);
+        if self.backlog.error.is_empty() {
+            tracing::warn!(bucket_id = bucket.0, group = %self.group, %error, "failed to replicate; will retry");
+        }
+        let (config, change) = (
+            metadata.config().version,
+            QueueChange::SetError(error.clone()),
+        );
+        if metadata
+            .change_replication_queue(self.group, config, bucket, change)
+            .await?
+            .is_ok()
+        {
+            (self.backlog.error, self.error_reported_at) = (error, Some(Instant::now()));
+        }
+        Ok(())
+    }
+}
+
+/// Sends a key's versions, oldest first, and stops at the first that stays pending.
+async fn send_key(
+    source: Source,
+    target: Arc<Target>,
+    config: Arc<ReplicationConfig>,
+    views: Vec<TaskView>,
+) -> KeyResult {
+    for view in &views {
+        let transfer = Transfer {
+            source: &source,
+            target: &target,
+            config: &config,
+            view,
+        };
+        if let Err(failure) = Box::pin(transfer.run()).await {
+            sleep(RETRY_DELAY.scaled()).await;
+            return Err(failure);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! This cluster's side of replication: reading a bucket's versions, and changing its queue.
+
+use super::failure::Failure;
+use crate::remotes::Clients;
+use std::sync::Arc;
+use tenfour_metadata_client::api::index::replication::{QueueChange, Task, TaskChange};
+use tenfour_metadata_client::api::{Bucket, Config, IndexQuery, IndexResponse, Part};
+use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_ops::transfer::{
+    AccessError, Authorize, AuthorizedBucket, OpenObject, ReadError, ReadRange,
+};
+use tenfour_ops::{Backend, GroupSelector, OpError};
+use tenfour_types::limits::LIST_KEYS_MAX;
+use tenfour_types::{BucketId, LeaseId, Manifest, MetaGroupId, VersionRef};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// A gateway sends bodies of at most this many MiB at a time, so that a slow destination cannot
+/// take the memory that clients' reads need.
+const SENDING_MIB_MAX: u32 = 96;
+/// The most that one body counts: a read holds only a few stripes, whatever its size.
+const BODY_MIB_MAX: u32 = 24;
+
+/// The gateway in which replication runs.
+#[async_trait::async_trait]
+pub trait Host: Backend {
+    fn metadata(&self) -> &Metadata;
+    fn lease_id(&self) -> LeaseId;
+    /// Returns the metadata groups whose background work this gateway does.
+    async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError>;
+}
+
+/// What all lanes of a gateway share.
+pub(super) struct Shared {
+    pub(super) host: Arc<dyn Host>,
+    pub(super) clients: Clients,
+    sending_mib: Semaphore,
+}
+
+impl Shared {
+    pub(super) fn new(host: Arc<dyn Host>) -> Self {
+        Self {
+            host,
+            clients: Clients::default(),
+            sending_mib: Semaphore::new(SENDING_MIB_MAX as usize),
+        }
+    }
+}
+
+/// A replicated bucket. It is read regardless of its policies.
+#[derive(Clone)]
+pub(super) struct Source {
+    pub(super) shared: Arc<Shared>,
+    pub(super) bucket: BucketId,
+}
+
+impl Authorize for Source {
+    fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
+        let bucket = config.bucket_by_id(self.bucket);
+        bucket.cloned().ok_or(AccessError::NoSuchBucket)
+    }
+}
+
+impl Source {
+    pub(super) fn host(&self) -> &dyn Host {
+        &*self.shared.host
+    }
+
+    pub(super) async fn open(
+        &self,
+        task: &Task,
+        range: ReadRange,
+    ) -> Result<OpenObject, ReadError> {
+        let version = Some(VersionRef::Id(task.version));
+        self.host().get(self, &task.key, version, range).await
+    }
+
+    /// Opens `size` bytes at `offset` as plaintext. Hold the permit while reading.
+    pub(super) async fn read(
+        &self,
+        task: &Task,
+        offset: u64,
+        size: u64,
+    ) -> Result<(OpenObject, Option<SemaphorePermit<'_>>), Failure> {
+        let mib = size.div_ceil(1 << 20).min(BODY_MIB_MAX.into()) as u32;
+        let permit = self.shared.sending_mib.acquire_many(mib).await.ok();
+        let mut object = self
+            .open(task, ReadRange::From(offset, Some(offset + size)))
+            .await?;
+        if let Some(encryption) = object.attributes.encryption.clone() {
+            let (keys, config) = (self.host().keys(), self.host().config());
+            let data_key = keys.unwrap_data_key(&config, &encryption, None).await;
+            object.body.unlock(data_key.map_err(OpError::Key)?);
+        }
+        Ok((object, permit))
+    }
+
+    /// Returns all parts of a multipart version.
+    pub(super) async fn parts(
+        &self,
+        task: &Task,
+        manifest: &Manifest,
+    ) -> Result<Vec<Part>, OpError> {
+        let mut parts = Vec::<Part>::new();
+        loop {
+            let after = parts.last().map_or(0, |part| part.number);
+            let build_query = |bucket: &AuthorizedBucket| IndexQuery::ObjectParts {
+                bucket: bucket.id,
+                key: task.key.clone(),
+                version: manifest.version,
+                id: task.version,
+                after,
+                limit: LIST_KEYS_MAX as u32,
+            };
+            let group = GroupSelector::ForKey(&task.key);
+            let response = self.host().query(self, group, &build_query).await?;
+            let IndexResponse::ObjectParts(page) = response else {
+                return Err(OpError::unexpected("ObjectParts"));
+            };
+            let page = page.ok_or(OpError::NoSuchKey)?;
+            parts.extend(page.parts);
+            if !page.has_more {
+                return Ok(parts);
+            }
+        }
+    }
+
+    pub(super) async fn change_task(&self, task: &Task, change: TaskChange) -> Result<(), Failure> {
+        let metadata = self.host().metadata();
+        let group = metadata.group_of(self.bucket, &task.key);
+        let change = QueueChange::Task {
+            key: task.key.clone(),
+            version: task.version,
+            change,
+        };
+        let config = metadata.config().version;
+        metadata
+            .change_replication_queue(group, config, self.bucket, change)
+            .await??;
+        Ok(())
+    }
+}

@@ -1,0 +1,299 @@
+//! Brings one version up to date at the destination. Repeating this creates no duplicate:
+//!
+//! - Another tenfour stores a replica under the original's id, and at most once.
+//! - Any other store assigns its own ids. Before the first attempt, a claim records the id of the
+//!   key's newest version there. If a later attempt finds another id on top, an earlier attempt has
+//!   arrived, and is adopted. The id is then stored with the version, for later changes of its tags
+//!   and locks.
+
+use super::attributes::{self, active_retention};
+use super::claim::Claim;
+use super::destination::{Lookup, Target};
+use super::failure::Failure;
+use super::source::Source;
+use super::upload::{Upload, VERSION_ID_HEADER};
+use crate::client::{Method, ObjectHead};
+use std::sync::Arc;
+use tenfour_metadata_client::api::index::replication::{TaskChange, TaskView};
+use tenfour_ops::attributes::join;
+use tenfour_ops::encryption::request_headers::{CONTEXT_HEADER, KEY_ID_HEADER, METHOD_HEADER};
+use tenfour_ops::encryption::response_headers::context_header;
+use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
+use tenfour_ops::identity::VersionIdentity;
+use tenfour_ops::replication::{ReplicationConfig, replica};
+use tenfour_ops::transfer::{ReadError, ReadRange};
+use tenfour_ops::{encoded_words, now_ms};
+use tenfour_types::{Attributes, EncryptionKind, Manifest};
+
+/// The version that a task is about.
+enum Original {
+    Marker {
+        modified_ms: u64,
+    },
+    Object {
+        manifest: Arc<Manifest>,
+        attributes: Box<Attributes>,
+        is_multipart: bool,
+    },
+}
+
+pub(super) struct Transfer<'a> {
+    pub(super) source: &'a Source,
+    pub(super) target: &'a Target,
+    pub(super) config: &'a ReplicationConfig,
+    pub(super) view: &'a TaskView,
+}
+
+impl Transfer<'_> {
+    /// Sends the version, and records the outcome. Succeeds if the task is no longer pending in its
+    /// present revision, so that the key's next version may follow.
+    pub(super) async fn run(&self) -> Result<(), Failure> {
+        let (task, revision) = (&self.view.task, self.view.task.revision);
+        let change = match self.replicate().await {
+            Ok(replica_id) => TaskChange::Complete {
+                revision,
+                replica_id: replica_id.filter(|_| !self.target.keeps_identity()),
+                now_ms: now_ms(),
+            },
+            Err(Failure::Permanent(error)) => TaskChange::Fail { revision, error },
+            Err(failure) => return Err(failure),
+        };
+        self.source.change_task(task, change).await
+    }
+
+    fn key(&self) -> &str {
+        self.view.task.key.as_str()
+    }
+
+    /// Returns the replica's version id.
+    async fn replicate(&self) -> Result<Option<String>, Failure> {
+        let (task, original) = (&self.view.task, self.read_original().await?);
+        let known_id = if self.target.keeps_identity() {
+            Some(task.version.to_marker())
+        } else {
+            self.view.replica_id.clone()
+        };
+        if let Some(id) = &known_id
+            && self.update_existing(id, &original).await?
+        {
+            return Ok(known_id);
+        }
+        Claim::check_available(self.source, task)?;
+        let mut previous_id = None;
+        if !self.target.keeps_identity() {
+            self.check_order().await?;
+            let newest_version = self.target.newest_version(self.key()).await?;
+            let is_marker = matches!(original, Original::Marker { .. });
+            if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
+                && attempt.previous_id.as_ref() != Some(&newest.version_id)
+                && (newest.is_marker, newest.size) == (is_marker, task.size)
+                && self.update_existing(&newest.version_id, &original).await?
+            {
+                return Ok(Some(newest.version_id.clone()));
+            }
+            previous_id = newest_version.map(|newest| newest.version_id);
+        }
+        let new_id = self.create(&original, previous_id).await?;
+        let replica_id = known_id.filter(|_| self.target.keeps_identity()).or(new_id);
+        match (&original, &replica_id) {
+            // The next attempt adopts the replica.
+            (Original::Object { .. }, None) => {
+                return Err(Failure::Temporary(
+                    "the remote did not return the replica's version id".to_owned(),
+                ));
+            }
+            // Without a checksum, the upload could not carry the locks.
+            (Original::Object { manifest, .. }, Some(id)) if manifest.checksums.is_empty() => {
+                self.update_existing(id, &original).await?;
+            }
+            // A marker may have no id: some stores add none to a key without a current version.
+            _ => {}
+        }
+        Ok(replica_id)
+    }
+
+    async fn read_original(&self) -> Result<Original, Failure> {
+        let object = match self.source.open(&self.view.task, ReadRange::Head).await {
+            Err(ReadError::DeleteMarker { modified_ms, .. }) => {
+                return Ok(Original::Marker { modified_ms });
+            }
+            result => result?,
+        };
+        let encryption = object.attributes.encryption.as_deref();
+        if encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer) {
+            return Err(Failure::Permanent(
+                "the version is encrypted with a client's key (SSE-C), which the cluster does not \
+                 have"
+                    .to_owned(),
+            ));
+        }
+        Ok(Original::Object {
+            manifest: object.manifest,
+            attributes: Box::new(object.attributes),
+            is_multipart: object.part_count.is_some(),
+        })
+    }
+
+    /// Updates the attributes of the replica `id`. Returns false if there is no such replica.
+    async fn update_existing(&self, id: &str, original: &Original) -> Result<bool, Failure> {
+        match (self.target.look_up(self.key(), id).await?, original) {
+            (Lookup::Missing, _) => return Ok(false),
+            (Lookup::Marker, Original::Marker { .. }) => return Ok(true),
+            (
+                Lookup::Object(response),
+                Original::Object {
+                    manifest,
+                    attributes,
+                    ..
+                },
+            ) => {
+                let replica = ObjectHead::parse(&response)?;
+                // Other stores compute their own ETags, which differ under encryption.
+                if !self.target.keeps_identity() || replica.etag == Some(manifest.etag) {
+                    attributes::update(self.target, (self.key(), id), &replica, attributes).await?;
+                    return Ok(true);
+                }
+            }
+            _ => {}
+        }
+        Err(id_conflict())
+    }
+
+    /// Fails if a store that orders versions by arrival already has a newer version of the key.
+    async fn check_order(&self) -> Result<(), Failure> {
+        if let Some(newer_id) = &self.view.newer_replica_id
+            && !matches!(
+                self.target.look_up(self.key(), newer_id).await?,
+                Lookup::Missing
+            )
+        {
+            return Err(Failure::Permanent(
+                "the destination already has a newer version of the key, which this one would \
+                 replace as the current version"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Creates the replica, and returns the version id of the response.
+    async fn create(
+        &self,
+        original: &Original,
+        previous_id: Option<String>,
+    ) -> Result<Option<String>, Failure> {
+        let is_multipart = matches!(
+            original,
+            Original::Object {
+                is_multipart: true,
+                ..
+            }
+        );
+        if self.target.keeps_identity() && !is_multipart {
+            return self.send(original, None).await;
+        }
+        let claim = Claim::acquire(self.source, &self.view.task, previous_id).await?;
+        tokio::select! {
+            result = self.send(original, is_multipart.then_some(&claim)) => result,
+            failure = claim.keep() => Err(failure),
+        }
+    }
+
+    async fn send(
+        &self,
+        original: &Original,
+        multipart_claim: Option<&Claim<'_>>,
+    ) -> Result<Option<String>, Failure> {
+        let headers = self.headers(original);
+        let Original::Object { manifest, .. } = original else {
+            let request = self.target.request(Method::DELETE, self.key());
+            let request = headers.iter().fold(request, |request, (name, value)| {
+                request.header(name, value)
+            });
+            let response = request.send().await?;
+            return Ok(response.header(VERSION_ID_HEADER).map(str::to_owned));
+        };
+        let upload = Upload {
+            source: self.source,
+            target: self.target,
+            task: &self.view.task,
+            manifest,
+            headers,
+        };
+        match multipart_claim {
+            Some(claim) => upload.put_parts(claim).await,
+            None => upload.put().await,
+        }
+    }
+
+    /// Returns the headers of the request that creates the replica.
+    fn headers(&self, original: &Original) -> Vec<(String, String)> {
+        let (mut headers, modified_ms, etag) = match original {
+            Original::Marker { modified_ms } => (Vec::new(), *modified_ms, None),
+            Original::Object {
+                manifest,
+                attributes,
+                ..
+            } => (
+                self.object_headers(manifest, attributes),
+                manifest.modified_ms,
+                Some(manifest.etag),
+            ),
+        };
+        if self.target.keeps_identity() {
+            let identity = VersionIdentity {
+                id: self.view.task.version,
+                modified_ms,
+                etag,
+                ..VersionIdentity::default()
+            };
+            let identity_headers = replica::request_headers(&identity).into_iter();
+            headers.extend(identity_headers.map(|(name, value)| (name.to_owned(), value)));
+        }
+        headers
+    }
+
+    fn object_headers(
+        &self,
+        manifest: &Manifest,
+        attributes: &Attributes,
+    ) -> Vec<(String, String)> {
+        let rule = self.config.rule_for(self.key(), attributes);
+        // S3 accepts locks only together with a checksum.
+        let can_lock = !manifest.checksums.is_empty();
+        let storage_class = rule.and_then(|rule| rule.storage_class.as_ref());
+        let sent_attributes = Attributes {
+            tags: attributes.tags.clone(),
+            retention: active_retention(attributes).filter(|_| can_lock),
+            legal_hold: attributes.legal_hold && can_lock,
+            storage_class: storage_class.or(attributes.storage_class.as_ref()).cloned(),
+            ..Attributes::default()
+        };
+        let mut headers = join(manifest.headers.clone(), &sent_attributes).0;
+        headers.retain(|(name, _)| is_stored(name));
+        for (name, value) in &mut headers {
+            if name.starts_with(USER_METADATA_PREFIX) {
+                *value = encoded_words::encode(value).into_owned();
+            }
+        }
+        let mut add = |name: &str, value: &str| headers.push((name.to_owned(), value.to_owned()));
+        match attributes.encryption.as_deref() {
+            Some(encryption) if encryption.kind == EncryptionKind::Kms => {
+                add(METHOD_HEADER, "aws:kms");
+                if let Some(key_id) = rule.and_then(|rule| rule.kms_key_id.as_deref()) {
+                    add(KEY_ID_HEADER, key_id);
+                }
+                if let Some((_, context)) = context_header(encryption) {
+                    add(CONTEXT_HEADER, &context);
+                }
+            }
+            Some(_) => add(METHOD_HEADER, "AES256"),
+            None => {}
+        }
+        headers
+    }
+}
+
+fn id_conflict() -> Failure {
+    Failure::Permanent("the destination has a different version with the same id".to_owned())
+}

@@ -1,0 +1,234 @@
+//! Uploads a version's data. A multipart version keeps its parts, and so its ETag and checksum.
+
+use super::claim::Claim;
+use super::destination::Target;
+use super::failure::Failure;
+use super::source::Source;
+use crate::client::{Method, RemoteError, Request, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_metadata_client::api::Part;
+use tenfour_metadata_client::api::index::replication::Task;
+use tenfour_ops::checksum;
+use tenfour_ops::transfer::ReadError;
+use tenfour_types::xml::{element_text, has_root};
+use tenfour_types::{Checksum, Manifest, Scaled as _};
+use tokio::time::{Instant, sleep, sleep_until};
+
+pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
+/// Maximum number of one version's parts in flight.
+const PARTS_IN_FLIGHT_MAX: usize = 4;
+/// Attempts per part, so that a short outage does not restart a large upload.
+const PART_ATTEMPTS_MAX: u32 = 5;
+/// Delay before the second attempt. Doubles with each further attempt.
+const FIRST_BACKOFF: Duration = Duration::from_secs(1);
+/// A request fails if the destination takes no data, and does not respond, for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) struct Upload<'a> {
+    pub(super) source: &'a Source,
+    pub(super) target: &'a Target,
+    pub(super) task: &'a Task,
+    pub(super) manifest: &'a Manifest,
+    /// The headers that describe the new object.
+    pub(super) headers: Vec<(String, String)>,
+}
+
+/// What the body of a request has reported to its sender.
+struct BodyProgress {
+    last_chunk_at: Instant,
+    read_error: Option<ReadError>,
+}
+
+impl Upload<'_> {
+    /// Sends the version with one PUT. Returns the version id of the response.
+    pub(super) async fn put(&self) -> Result<Option<String>, Failure> {
+        let request = with_checksum(
+            self.new_object(Method::PUT),
+            self.manifest.checksums.first(),
+        );
+        let response = self.send_range(request, 0, self.manifest.size).await?;
+        Ok(response.header(VERSION_ID_HEADER).map(str::to_owned))
+    }
+
+    /// Sends the version as a multipart upload. Returns the version id of the response.
+    pub(super) async fn put_parts(&self, claim: &Claim<'_>) -> Result<Option<String>, Failure> {
+        let attempt = self.task.attempt.as_ref();
+        if let Some(old_upload_id) = attempt.and_then(|attempt| attempt.upload_id.as_deref()) {
+            self.abort(old_upload_id).await;
+        }
+        let parts = self.source.parts(self.task, self.manifest).await?;
+        let mut request = self.new_object(Method::POST).query("uploads", "");
+        if let Some(Checksum { kind, parts, .. }) = self.manifest.checksums.first() {
+            let checksum_type = if parts.is_some() {
+                "COMPOSITE"
+            } else {
+                "FULL_OBJECT"
+            };
+            request = request
+                .header(
+                    "x-amz-checksum-algorithm",
+                    &checksum::name(*kind).to_ascii_uppercase(),
+                )
+                .header("x-amz-checksum-type", checksum_type);
+        }
+        let upload_id = element_text(&request.send().await?.text().await?, "UploadId")
+            .ok_or_else(|| RemoteError::InvalidResponse("the upload has no id".to_owned()))?;
+        let result = async {
+            claim.set_upload(&upload_id).await?;
+            self.send_parts(&upload_id, &parts).await
+        };
+        let result = result.await;
+        if result.is_err() {
+            self.abort(&upload_id).await;
+        }
+        result
+    }
+
+    async fn send_parts(&self, upload_id: &str, parts: &[Part]) -> Result<Option<String>, Failure> {
+        let (mut uploads, mut offset) = (Vec::new(), 0);
+        for part in parts {
+            uploads.push(self.send_part(upload_id, part, offset).boxed());
+            offset += part.size;
+        }
+        let uploads = futures::stream::iter(uploads).buffered(PARTS_IN_FLIGHT_MAX);
+        let entries: Vec<String> = uploads.try_collect().await?;
+        let document = format!(
+            "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
+            entries.concat()
+        );
+        let mut request = self.request(Method::POST).query("uploadId", upload_id);
+        if let Some(checksum) = self
+            .manifest
+            .checksums
+            .first()
+            .filter(|sum| sum.parts.is_none())
+        {
+            request =
+                with_checksum(request, Some(checksum)).header("x-amz-checksum-type", "FULL_OBJECT");
+        }
+        let response = request.body(document).send().await?;
+        let version_id = response.header(VERSION_ID_HEADER).map(str::to_owned);
+        // A slow completion reports its error in the body of a 200 response.
+        let result = response.text().await?;
+        if !has_root(&result, "CompleteMultipartUploadResult") {
+            let code = element_text(&result, "Code").unwrap_or_default();
+            return Err(Failure::Temporary(format!(
+                "the remote failed to complete a multipart upload: {code:?}"
+            )));
+        }
+        Ok(version_id)
+    }
+
+    /// Returns the part's entry in the completion.
+    async fn send_part(
+        &self,
+        upload_id: &str,
+        part: &Part,
+        offset: u64,
+    ) -> Result<String, Failure> {
+        let kind = self.manifest.checksums.first().map(|sum| sum.kind);
+        let checksum = part.checksums.iter().find(|sum| Some(sum.kind) == kind);
+        let mut attempt = 1;
+        let response = loop {
+            let request = self
+                .request(Method::PUT)
+                .query("uploadId", upload_id)
+                .query("partNumber", &part.number.to_string());
+            match self
+                .send_range(with_checksum(request, checksum), offset, part.size)
+                .await
+            {
+                Err(Failure::Temporary(_)) if attempt < PART_ATTEMPTS_MAX => {}
+                result => break result?,
+            }
+            sleep(FIRST_BACKOFF.scaled() * (1 << (attempt - 1))).await;
+            attempt += 1;
+        };
+        let etag = response.header("etag").unwrap_or_default();
+        let checksum_element = checksum.map_or_else(String::new, |checksum| {
+            let (name, value) = (
+                checksum::name(checksum.kind).to_ascii_uppercase(),
+                BASE64.encode(&checksum.value),
+            );
+            format!("<Checksum{name}>{value}</Checksum{name}>")
+        });
+        let number = part.number;
+        Ok(format!(
+            "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag>{checksum_element}</Part>"
+        ))
+    }
+
+    /// Frees an upload's parts. A failure only wastes space at the destination.
+    async fn abort(&self, upload_id: &str) {
+        let request = self.request(Method::DELETE).query("uploadId", upload_id);
+        if let Err(error) = request.send().await {
+            tracing::debug!(%error, upload_id, "failed to abort a replica's multipart upload");
+        }
+    }
+
+    fn request(&self, method: Method) -> Request<'_> {
+        self.target.request(method, self.task.key.as_str())
+    }
+
+    fn new_object(&self, method: Method) -> Request<'_> {
+        let headers = self.headers.iter();
+        headers.fold(self.request(method), |request, (name, value)| {
+            request.header(name, value)
+        })
+    }
+
+    /// Sends a request whose body is a range of the version.
+    async fn send_range(
+        &self,
+        request: Request<'_>,
+        offset: u64,
+        size: u64,
+    ) -> Result<Response, Failure> {
+        if size == 0 {
+            return Ok(request.send().await?);
+        }
+        let (object, _permit) = self.source.read(self.task, offset, size).await?;
+        let progress = Arc::new(Mutex::new(BodyProgress {
+            last_chunk_at: Instant::now(),
+            read_error: None,
+        }));
+        let chunks = futures::stream::unfold(
+            (object.body, progress.clone()),
+            |(mut body, progress)| async move {
+                let chunk = body.next().await?;
+                *progress.lock() = BodyProgress {
+                    last_chunk_at: Instant::now(),
+                    read_error: chunk.as_ref().err().cloned(),
+                };
+                Some((chunk, (body, progress)))
+            },
+        );
+        let stall_deadline = || progress.lock().last_chunk_at + STALL_TIMEOUT;
+        let stall = async {
+            while Instant::now() < stall_deadline() {
+                sleep_until(stall_deadline()).await;
+            }
+        };
+        let result = tokio::select! {
+            result = request.stream(size, chunks.fuse()).send() => result,
+            () = stall => Err(RemoteError::Unreachable("the upload has stalled".to_owned())),
+        };
+        let read_error = progress.lock().read_error.take();
+        result.map_err(|error| read_error.map_or_else(|| error.into(), Failure::from))
+    }
+}
+
+/// Lets the destination verify the body, which the signature does not cover.
+fn with_checksum<'a>(request: Request<'a>, checksum: Option<&Checksum>) -> Request<'a> {
+    match checksum {
+        Some(Checksum { kind, value, .. }) => {
+            request.header(checksum::header(*kind), &BASE64.encode(value))
+        }
+        None => request,
+    }
+}
