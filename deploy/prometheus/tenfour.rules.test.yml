@@ -13,6 +13,8 @@ tests:
       - {series: 'tenfour_metadata_flush_wait_seconds{job="tenfour", instance="a:9014", replica="1", group="1"}', values: '0x600'}
       - {series: 'tenfour_metadata_backup_age_seconds{job="tenfour", instance="a:9014"}', values: '300x600'}
       - {series: 'tenfour_event_target_failing{job="tenfour", instance="a:9014", target="hook"}', values: '0x600'}
+      - {series: 'tenfour_replication_oldest_pending_seconds{job="tenfour", instance="a:9014", bucket="photos"}', values: '20x600'}
+      - {series: 'tenfour_replication_failed_versions{job="tenfour", instance="a:9014", bucket="photos"}', values: '0x600'}
       - {series: 'tenfour_gateway_master_key_wrong{job="tenfour", instance="a:9014", gateway="gateway-1"}', values: '0x600'}
       - {series: 'tenfour_object_bytes_left{job="tenfour", instance="a:9014"}', values: '80x600'}
       - {series: 'tenfour_object_bytes_left_at_full_width{job="tenfour", instance="a:9014"}', values: '80x600'}
@@ -69,6 +71,8 @@ tests:
       - {eval_time: 8h, alertname: TenfourMetadataBackupOld, exp_alerts: []}
       - {eval_time: 8h, alertname: TenfourMetadataBackupMissing, exp_alerts: []}
       - {eval_time: 8h, alertname: TenfourEventsNotTaken, exp_alerts: []}
+      - {eval_time: 8h, alertname: TenfourReplicationBehind, exp_alerts: []}
+      - {eval_time: 8h, alertname: TenfourReplicationFailed, exp_alerts: []}
       - {eval_time: 8h, alertname: TenfourWrongMasterKey, exp_alerts: []}
       - {eval_time: 8h, alertname: TenfourFillingUp, exp_alerts: []}
       - {eval_time: 8h, alertname: TenfourFullDisksNarrow, exp_alerts: []}
@@ -233,6 +237,30 @@ tests:
             exp_annotations:
               summary: "Event target hook is not accepting events"
               description: "Run `tenfour status` for the cause. Up to 100,000 events are queued per metadata group; after that, new events are dropped."
+  - name: TenfourReplicationBehind
+    interval: 1m
+    input_series:
+      - {series: 'tenfour_replication_oldest_pending_seconds{job="tenfour", instance="a:9014", bucket="photos"}', values: '0+60x600'}
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: TenfourReplicationBehind
+        exp_alerts:
+          - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", bucket: "photos"}
+            exp_annotations:
+              summary: "Replication of photos is 30m 0s behind"
+              description: "Run `tenfour admin replication status` for the cause. Nothing is dropped, but a failover would lack these changes."
+  - name: TenfourReplicationFailed
+    interval: 1m
+    input_series:
+      - {series: 'tenfour_replication_failed_versions{job="tenfour", instance="a:9014", bucket="photos"}', values: '3x600'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: TenfourReplicationFailed
+        exp_alerts:
+          - exp_labels: {severity: "ticket", job: "tenfour", instance: "a:9014", bucket: "photos"}
+            exp_annotations:
+              summary: "3 versions of photos could not be replicated"
+              description: "`tenfour admin replication failures` lists them with the reasons. They are not sent again until you run `tenfour admin replication retry`."
   - name: TenfourWrongMasterKey
     interval: 1m
     input_series:

@@ -88,6 +88,20 @@ groups:
         annotations:
           summary: "Event target {{ $labels.target }} is not accepting events"
           description: "Run `tenfour status` for the cause. Up to 100,000 events are queued per metadata group; after that, new events are dropped."
+      - alert: TenfourReplicationBehind
+        expr: tenfour_replication_oldest_pending_seconds > 900
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Replication of {{ $labels.bucket }} is {{ $value | humanizeDuration }} behind"
+          description: "Run `tenfour admin replication status` for the cause. Nothing is dropped, but a failover would lack these changes."
+      - alert: TenfourReplicationFailed
+        expr: tenfour_replication_failed_versions > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} versions of {{ $labels.bucket }} could not be replicated"
+          description: "`tenfour admin replication failures` lists them with the reasons. They are not sent again until you run `tenfour admin replication retry`."
       - alert: TenfourWrongMasterKey
         expr: tenfour_gateway_master_key_wrong == 1
         for: 5m

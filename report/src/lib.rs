@@ -22,6 +22,7 @@ pub mod node_actions;
 pub mod overview;
 pub mod rebalancing;
 pub mod repair;
+pub mod replication;
 pub mod scrub;
 pub mod shapes;
 pub mod sizing;

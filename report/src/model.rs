@@ -6,6 +6,7 @@
 //! has served a linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
+use crate::replication::{self, Replication};
 use crate::shapes::Shapes;
 use crate::stripes::{StripeRedundancy, is_responsive};
 use crate::{ReportError, cluster_status, events};
@@ -94,13 +95,15 @@ pub struct Health {
     pub unavailable_groups: Vec<MetaGroupId>,
     /// Undelivered events, by notification target.
     pub event_backlogs: BTreeMap<String, Backlog>,
+    /// The replication queues; `None` if they could not be read.
+    pub replication: Option<Replication>,
 }
 
 impl Health {
     /// Queries the cluster. Fails if group 0 is unavailable.
     pub async fn collect(metadata: &Metadata, budget: TimeBudget) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
-        let (heartbeats_result, replicas, responsiveness, backlogs_result) = futures::join!(
+        let (heartbeats_result, replicas, responsiveness, backlogs_result, replication_result) = futures::join!(
             wait_for_heartbeats(metadata, budget),
             metadata.status(),
             join_all(groups.iter().map(|group| is_responsive(
@@ -109,6 +112,7 @@ impl Health {
                 budget.response_timeout
             ))),
             timeout(budget.response_timeout, events::fetch_backlogs(metadata)),
+            timeout(budget.response_timeout, replication::fetch(metadata)),
         );
         let (status, silent_nodes) = heartbeats_result?;
         let shapes = timeout(
@@ -119,6 +123,7 @@ impl Health {
         let shapes = shapes.unwrap_or_else(|_| Shapes::unknown(&status.map));
         let mut health = Self::new(status, silent_nodes, replicas?).with_shapes(shapes);
         health.event_backlogs = backlogs_result.unwrap_or_default();
+        health.replication = replication_result.ok().and_then(Result::ok);
         let mut available_groups = Vec::new();
         for (group, has_responded) in groups.into_iter().zip(responsiveness) {
             let group_list = if has_responded {
@@ -167,6 +172,7 @@ impl Health {
             },
             unavailable_groups: Vec::new(),
             event_backlogs: BTreeMap::new(),
+            replication: Some(Replication::new()),
             status,
             silent_nodes,
             effective_map: map,

@@ -9,8 +9,8 @@ use crate::rebalancing::{RemainingMoves, pending_nodes};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
 use crate::{
-    ReportError, backups, events, garbage, gateways, handles, locations, repair, scrub, space,
-    splitting,
+    ReportError, backups, events, garbage, gateways, handles, locations, repair, replication,
+    scrub, space, splitting,
 };
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -142,6 +142,7 @@ impl Overview {
             "metadata_backup": backups::as_json(&self.backups),
             "lifecycle": self.lifecycle.as_json(),
             "events": events::as_json(&self.health.event_backlogs),
+            "replication": self.health.replication.as_ref().map(replication::as_json),
             "metadata_split": splitting::as_json(&self.splits),
             "metadata_move": locations::as_json(self.locations.as_ref()),
             "metadata_groups": groups(&self.health.metadata).map(|group| group.as_json()).collect::<Vec<_>>(),

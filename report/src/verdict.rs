@@ -8,7 +8,7 @@ use crate::model::Health;
 use crate::rebalancing::describe_pending_nodes;
 use crate::space::{SpaceUsage, object_bytes_left};
 use crate::units::format_remaining;
-use crate::{events, repair};
+use crate::{events, repair, replication};
 use serde_json::{Value, json};
 use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::NodeId;
@@ -58,7 +58,7 @@ pub struct Verdict {
 impl Verdict {
     /// Rates a cluster.
     pub fn new(health: &Health) -> Self {
-        let checks: [fn(&Health) -> Option<Finding>; 7] = [
+        let checks: [fn(&Health) -> Option<Finding>; _] = [
             check_metadata,
             check_space,
             check_gateways,
@@ -66,6 +66,7 @@ impl Verdict {
             check_shapes,
             check_garbage,
             check_events,
+            check_replication,
         ];
         let mut findings: Vec<Finding> = vec![check_nodes(health)];
         findings.extend(checks.iter().filter_map(|check| check(health)));
@@ -82,6 +83,7 @@ impl Verdict {
         let details = details
             .chain(describe_silent(status))
             .chain(events::to_text(&health.event_backlogs))
+            .chain(health.replication.iter().flat_map(replication::to_text))
             .collect();
         Self {
             state: severity,
@@ -422,6 +424,22 @@ fn check_events(health: &Health) -> Option<Finding> {
             "A bucket notification target is not accepting events.".to_owned(),
         )
     })
+}
+
+fn check_replication(health: &Health) -> Option<Finding> {
+    let text = match &health.replication {
+        // An unavailable group has its own finding.
+        None if health.unavailable_groups.is_empty() => "The replication queues could not be read.",
+        Some(buckets)
+            if buckets
+                .values()
+                .any(replication::BucketReplication::needs_attention) =>
+        {
+            "Replication is failing or late; see `tenfour admin replication status`."
+        }
+        _ => return None,
+    };
+    Some((State::Warning, text.to_owned()))
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use tenfour_metadata_client::api::index::Backlog;
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::Health;
+use tenfour_report::replication::{BucketReplication, Replication};
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_report::usage::BucketUsageReport;
 use tenfour_report::verdict::{State, Verdict};
@@ -91,6 +92,9 @@ impl MetricsPage {
         self.add_disk_usage(&health.status);
         self.add_disks(&health.status);
         self.add_events(&health.event_backlogs);
+        if let Some(replication) = &health.replication {
+            self.add_replication(replication);
+        }
         self.add_redundancy(health);
     }
 
@@ -154,6 +158,41 @@ impl MetricsPage {
             "event_target_failing",
             help,
             series(|backlog| f64::from(u8::from(!backlog.error.is_empty()))),
+        );
+    }
+
+    /// Adds the replication queue of each replicated bucket.
+    fn add_replication(&mut self, replication: &Replication) {
+        let mut add = |name: &str, help: &str, read_field: fn(&BucketReplication) -> u64| {
+            let series = replication.iter().map(|(bucket, state)| {
+                (vec![("bucket", bucket.clone())], read_field(state) as f64)
+            });
+            self.add_gauges(name, help, series);
+        };
+        add(
+            "replication_oldest_pending_seconds",
+            "Age of the oldest change that has not reached the bucket's destination",
+            |state| state.oldest_pending_seconds,
+        );
+        add(
+            "replication_pending_versions",
+            "Versions waiting to be replicated",
+            |state| state.pending.versions,
+        );
+        add(
+            "replication_pending_bytes",
+            "Size of the versions waiting to be replicated",
+            |state| state.pending.bytes,
+        );
+        add(
+            "replication_failed_versions",
+            "Versions that could not be replicated, and are not retried automatically",
+            |state| state.failed.versions,
+        );
+        add(
+            "replication_failed_bytes",
+            "Size of the versions that could not be replicated",
+            |state| state.failed.bytes,
         );
     }
 

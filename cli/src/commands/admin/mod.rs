@@ -18,6 +18,7 @@ mod nodes;
 mod quotas;
 mod rebalance;
 mod replicas;
+mod replication;
 pub mod restore;
 pub mod scrub;
 mod split_group;
@@ -76,6 +77,9 @@ pub enum AdminCommand {
     /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified,
     /// metadata, tags, ACLs and object locks stay as they are, and no events are sent.
     Encrypt(EncryptArguments),
+    /// Show how far the replication of buckets is behind, and retry what has failed.
+    #[command(subcommand)]
+    Replication(replication::ReplicationCommand),
     /// Set, remove and show quotas of buckets and users.
     #[command(subcommand)]
     Quota(QuotaCommand),
@@ -174,6 +178,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
         AdminCommand::Explain(arguments) => explain::run(session, arguments).await,
         AdminCommand::CheckPolicies => check_policies::run(session).await,
         AdminCommand::Encrypt(arguments) => encrypt::run(session, arguments).await,
+        AdminCommand::Replication(command) => replication::run(session, command).await,
         AdminCommand::Quota(command) => quotas::run(session, command).await,
         AdminCommand::Usage(arguments) => quotas::show_usage(session, arguments).await,
         AdminCommand::Node(command) => nodes::run(session, command).await,

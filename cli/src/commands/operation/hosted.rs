@@ -39,7 +39,7 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
         {
             GET_CLUSTER
         }
-        ["bucket", _] | ["defaults" | "encrypt"] => "tenfour:ManageBuckets",
+        ["bucket" | "replication", _] | ["defaults" | "encrypt"] => "tenfour:ManageBuckets",
         ["quota", _] => "tenfour:ManageQuotas",
         ["kms", _] => "tenfour:ManageKeys",
         ["node" | "gateway" | "replica" | "collect", _]

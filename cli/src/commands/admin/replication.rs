@@ -1,0 +1,214 @@
+//! `tenfour admin replication`: shows the replication queues, and sends versions again.
+
+use crate::commands::session::{Session, outln};
+use anyhow::{Context, Result, bail};
+use futures::future::try_join_all;
+use serde_json::json;
+use std::sync::Arc;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::index::replication::{QueueChange, Task, TaskChange, TaskState};
+use tenfour_metadata_client::api::{ClusterCommand, Config, IndexRejection};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::replication::ReplicationConfig;
+use tenfour_report::replication;
+use tenfour_report::units::ByteSize;
+use tenfour_types::{BucketId, BucketName, MetaGroupId};
+
+/// Subcommands of `tenfour admin replication`.
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum ReplicationCommand {
+    /// Show how far each replicated bucket's destination is behind.
+    Status,
+    /// List the versions that could not be replicated, with the reasons.
+    Failures {
+        /// Source bucket.
+        #[arg(value_parser = BucketName::new)]
+        bucket: BucketName,
+        /// Maximum number of versions to list.
+        #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        limit: u32,
+    },
+    /// Queue the versions that could not be replicated again.
+    Retry {
+        /// Source bucket.
+        #[arg(value_parser = BucketName::new)]
+        bucket: BucketName,
+    },
+    /// Check every version that the rules select, and send those that the destination lacks.
+    ///
+    /// Includes versions that are older than the rules. Use it after the destination has lost data.
+    Resync {
+        /// Source bucket.
+        #[arg(value_parser = BucketName::new)]
+        bucket: BucketName,
+    },
+}
+
+pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Result<()> {
+    let metadata = session.metadata().await?;
+    let config = metadata.refresh_config().await?;
+    match command {
+        ReplicationCommand::Status => show_status(session, &metadata).await,
+        ReplicationCommand::Failures { bucket, limit } => {
+            let (bucket_id, _) = find(&config, &bucket)?;
+            list_failures(session, &metadata, bucket_id, limit as usize).await
+        }
+        ReplicationCommand::Retry { bucket } => {
+            let (bucket_id, _) = find(&config, &bucket)?;
+            let count = retry(&metadata, bucket_id).await?;
+            outln!(session, "queued {count} failed versions of {bucket} again");
+            session.set_result(json!({ "bucket": bucket.as_str(), "queued": count }));
+            Ok(())
+        }
+        ReplicationCommand::Resync { bucket } => {
+            let (bucket_id, replication) = find(&config, &bucket)?;
+            let command = ClusterCommand::ChangeBucket {
+                bucket: bucket_id,
+                change: replication.with_resync().to_change(),
+            };
+            super::commit_cluster_command(&metadata, command).await?;
+            let destination = replication.destination.to_string();
+            outln!(
+                session,
+                "comparing {bucket} with {destination}; `tenfour admin replication status` shows \
+                 the progress"
+            );
+            session.set_result(json!({ "bucket": bucket.as_str(), "destination": destination }));
+            Ok(())
+        }
+    }
+}
+
+fn find(config: &Config, name: &BucketName) -> Result<(BucketId, Arc<ReplicationConfig>)> {
+    let bucket = config.buckets.get(name);
+    let bucket = bucket.with_context(|| format!("bucket {name} does not exist"))?;
+    let replication = ReplicationConfig::for_bucket(&config.bucket_settings(bucket.id))
+        .with_context(|| format!("bucket {name} has no replication configuration"))?;
+    Ok((bucket.id, replication))
+}
+
+async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
+    let buckets = replication::fetch(metadata).await?;
+    let (config, mut rows, mut results) = (metadata.config(), Vec::new(), Vec::new());
+    for (name, state) in buckets {
+        // The configuration may have been deleted since the queues were read.
+        let Ok((_, replication)) = find(&config, &BucketName::new(&name)?) else {
+            continue;
+        };
+        let (destination, mut result) = (replication.destination.to_string(), state.as_json());
+        (result["bucket"], result["destination"]) = (json!(name), json!(destination));
+        results.push(result);
+        rows.push(vec![name, destination, state.describe()]);
+    }
+    if rows.is_empty() {
+        outln!(session, "no bucket has a replication configuration");
+    } else {
+        session.table(&["BUCKET", "DESTINATION", "STATE"], &rows);
+    }
+    session.set_result(json!({ "buckets": results }));
+    Ok(())
+}
+
+/// Reads a bucket's failed tasks, one metadata group after another.
+struct FailurePages<'a> {
+    metadata: &'a Metadata,
+    bucket: BucketId,
+    remaining_groups: Vec<MetaGroupId>,
+    cursor: Option<Vec<u8>>,
+}
+
+impl<'a> FailurePages<'a> {
+    fn new(metadata: &'a Metadata, bucket: BucketId) -> Self {
+        Self {
+            metadata,
+            bucket,
+            remaining_groups: metadata.index_groups(),
+            cursor: None,
+        }
+    }
+
+    async fn next(&mut self) -> Result<Option<Vec<Task>>> {
+        let Some(&group) = self.remaining_groups.last() else {
+            return Ok(None);
+        };
+        let page = self
+            .metadata
+            .replication_tasks(group, self.bucket, TaskState::Failed, self.cursor.take())
+            .await?;
+        self.cursor = page.next;
+        if self.cursor.is_none() {
+            self.remaining_groups.pop();
+        }
+        Ok(Some(page.tasks.into_iter().map(|view| view.task).collect()))
+    }
+}
+
+async fn list_failures(
+    session: &Session,
+    metadata: &Metadata,
+    bucket: BucketId,
+    limit: usize,
+) -> Result<()> {
+    let (mut tasks, mut pages) = (Vec::new(), FailurePages::new(metadata, bucket));
+    while tasks.len() <= limit
+        && let Some(page) = pages.next().await?
+    {
+        tasks.extend(page);
+    }
+    let is_truncated = tasks.len() > limit;
+    tasks.sort_by(|a, b| (&a.key, a.version).cmp(&(&b.key, b.version)));
+    tasks.truncate(limit);
+    let to_row = |task: &Task| {
+        vec![
+            format!("{:?}", task.key),
+            task.version.to_string(),
+            ByteSize(task.size).to_string(),
+            task.error.clone(),
+        ]
+    };
+    if tasks.is_empty() {
+        outln!(session, "no version has failed");
+    } else {
+        let rows: Vec<_> = tasks.iter().map(to_row).collect();
+        session.table(&["KEY", "VERSION", "SIZE", "REASON"], &rows);
+    }
+    if is_truncated {
+        outln!(
+            session,
+            "more versions have failed; raise --limit to list them"
+        );
+    }
+    let to_json = |task: &Task| {
+        json!({
+            "key": task.key.as_str(), "version_id": task.version.to_string(), "bytes": task.size,
+            "since": iso_date(task.since_ms), "error": task.error,
+        })
+    };
+    let failures: Vec<_> = tasks.iter().map(to_json).collect();
+    session.set_result(json!({ "failures": failures, "truncated": is_truncated }));
+    Ok(())
+}
+
+/// Returns the number of versions that were queued.
+async fn retry(metadata: &Metadata, bucket: BucketId) -> Result<u64> {
+    let (mut queued_count, mut pages) = (0, FailurePages::new(metadata, bucket));
+    while let Some(tasks) = pages.next().await? {
+        let retries = tasks.into_iter().map(|Task { key, version, .. }| {
+            let group = metadata.group_of(bucket, &key);
+            let change = QueueChange::Task {
+                key,
+                version,
+                change: TaskChange::Retry,
+            };
+            metadata.change_replication_queue(group, metadata.config().version, bucket, change)
+        });
+        for reply in try_join_all(retries).await? {
+            match reply {
+                Ok(_) => queued_count += 1,
+                Err(IndexRejection::NoSuchVersion) => {}
+                Err(rejection) => bail!("failed to queue a version again: {rejection}"),
+            }
+        }
+    }
+    Ok(queued_count)
+}

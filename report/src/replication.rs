@@ -1,0 +1,182 @@
+//! Reports how far each replicated bucket's destination is behind.
+
+use crate::ReportError;
+use crate::units::{ByteSize, format_elapsed, now_ms};
+use futures::future::try_join_all;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskCount};
+use tenfour_types::BucketId;
+
+/// Age of a pending change at which `status` warns. The alert `TenfourReplicationBehind` uses it too.
+const LATE_SECONDS: u64 = 900;
+
+/// A bucket's replication queue, summed over the metadata groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BucketReplication {
+    pub pending: TaskCount,
+    pub failed: TaskCount,
+    /// Age of the oldest pending change; 0 if there is none.
+    pub oldest_pending_seconds: u64,
+    /// Whether existing versions are still being queued, so that `pending` is incomplete.
+    pub is_scanning: bool,
+    /// Why the destination is not accepting versions; empty if it is.
+    pub error: String,
+}
+
+/// The replicated buckets, by name.
+pub type Replication = BTreeMap<String, BucketReplication>;
+
+/// Queries the metadata groups, unless no bucket is replicated.
+pub async fn fetch(metadata: &Metadata) -> Result<Replication, ReportError> {
+    let config = metadata.refresh_config().await?;
+    let bucket_ids = config.buckets_with_document(DOCUMENT_NAME);
+    if bucket_ids.is_empty() {
+        return Ok(Replication::new());
+    }
+    let groups = metadata.index_groups();
+    let queries = groups
+        .iter()
+        .map(|group| metadata.replication_backlogs(*group));
+    let mut backlogs = BTreeMap::<BucketId, Vec<BacklogView>>::new();
+    for view in try_join_all(queries).await?.into_iter().flatten() {
+        backlogs.entry(view.bucket).or_default().push(view);
+    }
+    let (buckets, now_ms) = (config.buckets.values(), now_ms());
+    Ok(buckets
+        .filter(|bucket| bucket_ids.contains_key(&bucket.id))
+        .map(|bucket| {
+            let views = backlogs.remove(&bucket.id).unwrap_or_default();
+            let total = BucketReplication::sum(&views, groups.len(), now_ms);
+            (bucket.name.to_string(), total)
+        })
+        .collect())
+}
+
+impl BucketReplication {
+    fn sum(views: &[BacklogView], group_count: usize, now_ms: u64) -> Self {
+        let oldest_ms = views.iter().filter_map(|view| view.oldest_pending_ms).min();
+        let mut total = Self {
+            oldest_pending_seconds: now_ms.saturating_sub(oldest_ms.unwrap_or(now_ms)) / 1000,
+            // A group gets its backlog with the first step of its scan, at the latest.
+            is_scanning: views.len() < group_count,
+            ..Self::default()
+        };
+        for BacklogView { backlog, .. } in views {
+            for (sum, count) in [
+                (&mut total.pending, backlog.pending),
+                (&mut total.failed, backlog.failed),
+            ] {
+                sum.versions += count.versions;
+                sum.bytes = sum.bytes.saturating_add(count.bytes);
+            }
+            total.is_scanning |= backlog.scan_id == 0 || backlog.scan_cursor.is_some();
+            if total.error.is_empty() {
+                total.error.clone_from(&backlog.error);
+            }
+        }
+        total
+    }
+
+    pub fn needs_attention(&self) -> bool {
+        !self.error.is_empty()
+            || self.failed.versions > 0
+            || self.oldest_pending_seconds > LATE_SECONDS
+    }
+
+    pub fn is_up_to_date(&self) -> bool {
+        self.pending.versions == 0 && self.failed.versions == 0 && !self.is_scanning
+    }
+
+    pub fn describe(&self) -> String {
+        if self.is_up_to_date() {
+            return "up to date".to_owned();
+        }
+        let Self {
+            pending, failed, ..
+        } = self;
+        let mut text = format!("{} pending ({})", pending.versions, ByteSize(pending.bytes));
+        if pending.versions > 0 {
+            text += &format!(
+                ", the oldest for {}",
+                format_elapsed(self.oldest_pending_seconds)
+            );
+        }
+        if failed.versions > 0 {
+            text += &format!("; {} failed ({})", failed.versions, ByteSize(failed.bytes));
+        }
+        if self.is_scanning {
+            text += "; scanning existing objects";
+        }
+        if !self.error.is_empty() {
+            text += &format!("; retrying after an error: {}", self.error);
+        }
+        text
+    }
+
+    pub fn as_json(&self) -> Value {
+        json!({
+            "pending_versions": self.pending.versions, "pending_bytes": self.pending.bytes,
+            "failed_versions": self.failed.versions, "failed_bytes": self.failed.bytes,
+            "oldest_pending_seconds": self.oldest_pending_seconds,
+            "scanning": self.is_scanning, "error": self.error,
+        })
+    }
+}
+
+/// Formats a line for each bucket whose destination is behind.
+pub fn to_text(replication: &Replication) -> impl Iterator<Item = String> {
+    replication
+        .iter()
+        .filter(|(_, bucket)| !bucket.is_up_to_date())
+        .map(|(name, bucket)| format!("replication of {name}: {}", bucket.describe()))
+}
+
+pub fn as_json(replication: &Replication) -> Value {
+    let entries = replication.iter();
+    Value::Object(
+        entries
+            .map(|(name, bucket)| (name.clone(), bucket.as_json()))
+            .collect(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_metadata_client::api::index::replication::ReplicationBacklog;
+
+    fn view(oldest_pending_ms: u64) -> BacklogView {
+        let backlog = ReplicationBacklog {
+            pending: TaskCount {
+                versions: 2,
+                bytes: 10,
+            },
+            scan_id: 1,
+            ..ReplicationBacklog::default()
+        };
+        BacklogView {
+            bucket: BucketId(1),
+            backlog,
+            oldest_pending_ms: Some(oldest_pending_ms),
+        }
+    }
+
+    #[test]
+    fn oldest_change_of_any_group_decides_whether_replication_is_late() {
+        let views = [view(500_000), view(100_000)];
+        let total = BucketReplication::sum(&views, 2, 1_000_000);
+        assert_eq!(
+            (total.pending.versions, total.oldest_pending_seconds),
+            (4, 900)
+        );
+        assert!(!total.needs_attention() && !total.is_scanning);
+        assert!(BucketReplication::sum(&views, 2, 1_001_000).needs_attention());
+    }
+
+    #[test]
+    fn bucket_is_not_up_to_date_before_every_group_has_scanned_it() {
+        assert!(!BucketReplication::sum(&[], 2, 0).is_up_to_date());
+    }
+}
