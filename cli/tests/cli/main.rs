@@ -20,6 +20,7 @@ mod operators;
 mod quotas;
 mod released;
 mod remote;
+mod replication;
 mod restore;
 mod splits;
 mod upgrade;

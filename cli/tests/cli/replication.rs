@@ -1,0 +1,38 @@
+//! Runs `replication.py`, which starts its own clusters.
+
+use crate::common::{TestDirectory, python_tool, tenfour_binary};
+use crate::minio::Minio;
+use std::process::Command;
+
+fn run_scenario(arguments: &[&str]) {
+    let Some(python) = python_tool("python") else {
+        return;
+    };
+    let temp_dir = TestDirectory::new();
+    let output = Command::new(python)
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/replication.py"))
+        .arg(tenfour_binary())
+        .arg(temp_dir.path())
+        .args(arguments)
+        .output()
+        .expect("failed to run Python");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
+}
+
+#[test]
+fn replication_between_two_clusters_survives_faults_and_a_failover() {
+    run_scenario(&["two-clusters"]);
+}
+
+#[test]
+fn replication_into_minio_creates_no_duplicates() {
+    if let Some(minio) = Minio::start() {
+        run_scenario(&[
+            "foreign",
+            &minio.endpoint,
+            Minio::ACCESS_KEY,
+            Minio::SECRET_KEY,
+        ]);
+    }
+}
