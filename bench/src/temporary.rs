@@ -32,6 +32,7 @@ pub(super) fn cluster_options(fabric: &FabricArguments, etag: &str) -> Result<Cl
             .context("failed to find a free TCP port for the temporary cluster")?,
         console: ConsoleListen::Disabled,
         rdma_address: None,
+        direct_reads: false,
         tls: None,
         node_count: None,
         gateway_count: 1,

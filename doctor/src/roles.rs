@@ -195,13 +195,25 @@ impl Requirements for NodeFile {
             memory_bytes: self.repair_memory.as_usize(),
             ..RepairConfig::default()
         };
-        let memory_bytes =
-            self.staging.0 + repair_config.memory_bytes_for_disks(self.disks.len()) as u64;
+        let client_memory_bytes = if self.client_listen.is_empty() {
+            0
+        } else {
+            self.client_memory_bytes() as u64
+        };
+        let memory_bytes = self.staging.0
+            + repair_config.memory_bytes_for_disks(self.disks.len()) as u64
+            + client_memory_bytes
+            + self.client_token_memory.0;
+        let client_endpoints = self
+            .client_listen
+            .iter()
+            .filter_map(|text| ListenEndpoint::parse_fabric_endpoint(text, "auto"));
         Role {
             endpoints: self
                 .listen
                 .iter()
                 .filter_map(|text| ListenEndpoint::parse_fabric_endpoint(text, &self.fabric))
+                .chain(client_endpoints)
                 .collect(),
             disks: self
                 .disks
@@ -221,7 +233,10 @@ impl Requirements for NodeFile {
     }
 
     fn needs_rdma(&self) -> bool {
-        self.fabric == "verbs" || requires_rdma_device(&self.listen)
+        self.fabric == "verbs"
+            || requires_rdma_device(&self.listen)
+            || requires_rdma_device(&self.client_listen)
+            || self.client_token_memory.0 > 0
     }
 }
 

@@ -10,6 +10,7 @@ use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPage, ListRequest};
 use tenfour_ops::NotReady;
+use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::replication::DestinationCheck;
 use tenfour_ops::transfer::{
@@ -19,6 +20,7 @@ use tenfour_ops::transfer::{
 use tenfour_ops::{AdminHandles, Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
 use tenfour_outbound::events::EventTargets;
 use tenfour_remote::replication::Checker;
+use tenfour_types::direct::Ticket;
 use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
 #[async_trait::async_trait]
@@ -57,6 +59,15 @@ impl Backend for Gateway {
 
     fn keys(&self) -> Arc<KeyManager> {
         self.shared.keys.clone()
+    }
+
+    fn direct_read_settings(&self) -> DirectReadSettings {
+        self.shared.direct_reads
+    }
+
+    fn issue_ticket(&self, session: u64, expires_s: u64) -> Option<Ticket> {
+        let cluster_key = self.shared.cluster_key.expose();
+        Some(Ticket::issue(cluster_key, session, expires_s))
     }
 
     fn feature_level(&self) -> Level {

@@ -25,6 +25,7 @@ use tenfour_kms::{KeyManager, KeysConfig};
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_ops::counters::Counters;
+use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::lifecycle::DEFAULT_DAY_LENGTH;
 use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
@@ -97,6 +98,8 @@ pub struct GatewayConfig {
     /// Default encryption (off by default), and whether SSE-C keys are accepted without TLS. Must
     /// be the same on all gateways.
     pub encryption: EncryptionSettings,
+    /// Limits for direct reads, which need nodes that have client listeners.
+    pub direct_reads: DirectReadSettings,
     /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
     /// than an unresponsive fabric peer can keep a buffer in use.
     pub memory_timeout: Duration,
@@ -137,6 +140,7 @@ impl GatewayConfig {
             replaced_read_timeout: Duration::from_hours(6),
             lifecycle_day: DEFAULT_DAY_LENGTH,
             encryption: EncryptionSettings::default(),
+            direct_reads: DirectReadSettings::default(),
             memory_timeout: Duration::from_secs(15),
             events: EventsConfig::default(),
             keys: KeysConfig::default(),
@@ -238,6 +242,11 @@ impl Gateway {
                     config.min_hedge_delay.scaled(),
                     config.max_hedge_delay.scaled(),
                 ),
+                // Giving up on a delivery costs the client its connection to that node.
+                delivery_latency: LatencyTracker::new(
+                    4 * config.min_hedge_delay.scaled(),
+                    2 * config.max_hedge_delay.scaled(),
+                ),
                 fetch_latency: LatencyTracker::new(
                     config.min_hedge_delay.scaled(),
                     config.max_hedge_delay.scaled(),
@@ -272,6 +281,7 @@ impl Gateway {
             replaced_read_timeout: config.replaced_read_timeout.scaled(),
             lifecycle_day: config.lifecycle_day,
             encryption: config.encryption,
+            direct_reads: config.direct_reads,
             usage_cache: UsageCache::default(),
         });
         gateway_state.keys.spawn_maintenance();

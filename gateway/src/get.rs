@@ -6,6 +6,7 @@
 
 mod batch;
 mod buffer;
+mod direct;
 mod encrypted;
 mod pin;
 mod pinned;
@@ -32,9 +33,11 @@ use tenfour_metadata_client::ReadTicket;
 use tenfour_metadata_client::api::index::VersionedIndexResponse;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segment};
 use tenfour_ops::counters::increment;
+use tenfour_ops::direct::ClientRoute;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
-    Authorize, AuthorizedBucket, BodyStream, OpenObject, PinnedBody, ReadError, ReadRange,
+    Authorize, AuthorizedBucket, BodyStream, DirectStripe, OpenObject, PinnedBody, ReadError,
+    ReadRange,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_types::limits::{STRIPE_DATA_BYTES_MAX, TOTAL_SHARDS};
@@ -201,6 +204,7 @@ impl Gateway {
             ready_at: Instant::now(),
             parked_buffer: None,
             version_pin: VersionPin::new(ticket),
+            direct_read: None,
         };
         increment(&self.counters().gets);
         // Cached data is available at once. It cannot be stale, because the cache is keyed by the
@@ -259,6 +263,8 @@ pub struct ObjectReader {
     /// requests can evict it.
     parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
+    /// Set if nodes write the data straight to the client.
+    direct_read: Option<direct::DirectRead>,
 }
 
 #[async_trait::async_trait]
@@ -286,6 +292,14 @@ impl BodyStream for ObjectReader {
 
     fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
         Some(self)
+    }
+
+    async fn start_direct(&mut self, route: ClientRoute) -> bool {
+        self.try_start_direct(route).await
+    }
+
+    async fn next_direct(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
+        self.next_planned_stripe().await
     }
 
     fn unlock(&mut self, key: DataKey) {

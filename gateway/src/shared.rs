@@ -15,6 +15,7 @@ use tenfour_erasure::Codec;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::{Lease, Metadata};
 use tenfour_ops::counters::Counters;
+use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_outbound::events::EventTargets;
 use tenfour_placement::ClusterMap;
@@ -49,6 +50,7 @@ pub(crate) struct Shared {
     pub(crate) replaced_read_timeout: Duration,
     pub(crate) lifecycle_day: Duration,
     pub(crate) encryption: EncryptionSettings,
+    pub(crate) direct_reads: DirectReadSettings,
     pub(crate) usage_cache: UsageCache,
 }
 

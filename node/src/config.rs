@@ -10,6 +10,10 @@ use tenfour_types::{ClusterId, DiskId, NodeId};
 
 /// Default size of a node's staging memory, the buffers through which shards are received and sent.
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
+/// Default size of the memory through which direct reads are sent to clients.
+pub const CLIENT_BYTES_DEFAULT: usize = 256 << 20;
+/// Minimum size of that memory, and of the memory for DC targets.
+pub const CLIENT_BYTES_MIN: usize = 16 << 20;
 /// Default segment size.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
@@ -137,6 +141,12 @@ pub struct NodeConfig {
     /// Number of staging slots per peer. When staging memory runs short, newly connected peers get
     /// fewer, but at least one.
     pub slots_per_peer: u16,
+    /// The endpoints at which external clients connect to receive direct reads; none by default.
+    pub client_listen: Vec<ListenEndpoint>,
+    /// Registered memory for those clients. With an `shm` endpoint, half is for private pools.
+    pub client_bytes: usize,
+    /// Registered memory for direct reads to dynamically connected (DC) targets; 0 disables them.
+    pub client_dc_bytes: usize,
     /// Segment size of new disks.
     pub segment_bytes: u32,
     /// How long a known disk may be missing after startup before it is marked lost. Defaults to the
@@ -181,6 +191,9 @@ impl NodeConfig {
             map: Arc::default(),
             staging_bytes: STAGING_BYTES_DEFAULT,
             slots_per_peer: STAGING_SLOTS_PER_PEER,
+            client_listen: Vec::new(),
+            client_bytes: CLIENT_BYTES_DEFAULT,
+            client_dc_bytes: 0,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             missing_disk_timeout: Duration::from_millis(NODE_OUT_AFTER_MS),
             hung_disk_timeout: HUNG_DISK_TIMEOUT_DEFAULT,

@@ -79,8 +79,8 @@ pub use handshake::key::{ClusterKey, KeyError};
 pub use handshake::unauthenticated_peers::{UnauthenticatedPeer, UnauthenticatedPeers};
 pub use listener::{IncomingConnection, Listener};
 pub use memory::{
-    Buffer, DeviceMemory, DeviceRegion, Export, ExportBuffer, Frozen, HostCounters, HostMemory,
-    HostRegion, LeaseError, Pool,
+    Buffer, BufferParts, DeviceMemory, DeviceRegion, Export, ExportBuffer, Frozen, HostCounters,
+    HostMemory, HostRegion, LeaseError, Pool,
 };
 pub use port::{PortKind, RdmaPort, list_ports};
 pub use rails::sort_nearest_first;

@@ -67,6 +67,10 @@ pub enum Bug {
     LoadedCopyReused,
     /// A handle stays open after its user has lost the right to read the object.
     HandleOutlivesRight,
+    /// In a direct read, a node sends a chunk without verifying its blocks.
+    DirectReadUnverified,
+    /// In a direct read, a client takes a chunk back without revoking its node's grant.
+    DirectGrantNotRevoked,
 }
 
 /// No planted bug has the given name.
@@ -75,7 +79,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -99,6 +103,8 @@ impl Bug {
         Self::LostShardIsZero,
         Self::LoadedCopyReused,
         Self::HandleOutlivesRight,
+        Self::DirectReadUnverified,
+        Self::DirectGrantNotRevoked,
     ];
 
     /// Looks up a bug by name. The error lists the known names.
@@ -135,6 +141,8 @@ impl Bug {
             Self::LostShardIsZero => "lost-shard-is-zero",
             Self::LoadedCopyReused => "loaded-copy-reused",
             Self::HandleOutlivesRight => "handle-outlives-right",
+            Self::DirectReadUnverified => "direct-unverified",
+            Self::DirectGrantNotRevoked => "direct-late-write",
         }
     }
 }

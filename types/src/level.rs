@@ -127,6 +127,9 @@ pub const BATCHED_READS_LEVEL: Level = Level(4);
 /// such a store ([`ForeignId`](crate::ForeignId)).
 pub const REMOTES_LEVEL: Level = Level(4);
 
+/// From this level on, gateways may order nodes to write to clients ([`crate::direct`]).
+pub const DIRECT_READS_LEVEL: Level = Level(4);
+
 /// The number of variants that a sent or stored enum had at each released level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

@@ -12,6 +12,7 @@ mod address;
 pub mod backoff;
 pub mod bugs;
 pub mod codec;
+pub mod direct;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod ids;

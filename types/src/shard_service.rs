@@ -12,6 +12,9 @@
 //! [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested with
 //! [`ToNode::Reconstruct`], and delivered in the same way.
 //!
+//! **Direct reads** ([`crate::direct`]): a gateway orders a node to write a range of a shard to an
+//! external client ([`ToNode::Deliver`]).
+//!
 //! **Restoring lost metadata** from the backups on the nodes' disks needs only listing
 //! ([`ToNode::ListCopies`]) and fetching. Without metadata, the restore tool does not know which
 //! node is at an address, or what that node stores. It therefore connects with
@@ -22,6 +25,7 @@
 //! directions are limited to the fabric's largest SEND (16 KiB), and writes to the node are limited
 //! to the granted slots.
 
+use crate::direct::{ClientAccess, Delivery, DeliveryError};
 use crate::{
     ClusterId, Digest, DiskId, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow,
     Wire,
@@ -211,6 +215,16 @@ pub enum ToNode {
         /// Receives the ranges one after the other; exactly as long as all of them together.
         destination: Remote,
     },
+    /// Asks how the node reaches external clients. Like the next two, needs feature level 4.
+    ClientAccess { request: u32 },
+    /// Orders the node to write a chunk to an external client.
+    Deliver { request: u32, delivery: Delivery },
+    /// Lets the node write a chunk that it has reported as ready for a DC target.
+    StartWrite {
+        request: u32,
+        /// Id of the `Deliver` request.
+        prepared: u32,
+    },
 }
 
 impl Wire for ToNode {
@@ -277,6 +291,14 @@ pub enum FromNode {
         /// In request order.
         results: Vec<Result<ShardTable, ShardError>>,
     },
+    /// Response to `ClientAccess`.
+    ClientAccess { request: u32, access: ClientAccess },
+    /// Response to `Deliver` and `StartWrite`, with the chunk's digest. The chunk is in the client's
+    /// memory, except after a `Deliver` for a DC target: then it is ready to be written.
+    Delivered {
+        request: u32,
+        result: Result<[u8; 32], DeliveryError>,
+    },
 }
 
 impl Wire for FromNode {
@@ -308,6 +330,14 @@ impl FromNode {
                 ..
             }
             | Self::Topology {
+                request: request_id,
+                ..
+            }
+            | Self::ClientAccess {
+                request: request_id,
+                ..
+            }
+            | Self::Delivered {
                 request: request_id,
                 ..
             } => Some(*request_id),

@@ -81,6 +81,14 @@ pub struct Counters {
     pub reconstructions: AtomicU64,
     /// Shards that were missing, damaged or did not match their digest.
     pub bad_shards: AtomicU64,
+    /// Reads in which nodes were asked to write straight to the client.
+    pub direct_reads: AtomicU64,
+    /// Bytes that nodes wrote straight to clients.
+    pub direct_bytes: AtomicU64,
+    /// Bytes of direct reads that the gateway had to send itself.
+    pub direct_fallback_bytes: AtomicU64,
+    /// Chunks that a node was ordered to deliver, but that failed or were late.
+    pub direct_failures: AtomicU64,
     /// Reads served from the cache.
     pub cache_hits: AtomicU64,
     /// Bytes served from the cache.
@@ -151,6 +159,10 @@ impl Counters {
             ("read_hedges", &self.read_hedges),
             ("reconstructions", &self.reconstructions),
             ("bad_shards", &self.bad_shards),
+            ("direct_reads", &self.direct_reads),
+            ("direct_bytes", &self.direct_bytes),
+            ("direct_fallback_bytes", &self.direct_fallback_bytes),
+            ("direct_failures", &self.direct_failures),
             ("cache_hits", &self.cache_hits),
             ("cache_hit_bytes", &self.cache_hit_bytes),
             ("cache_misses", &self.cache_misses),

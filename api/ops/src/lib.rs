@@ -24,6 +24,7 @@ pub mod copy;
 pub mod counters;
 pub mod dates;
 pub mod delete;
+pub mod direct;
 pub mod encoded_words;
 pub mod encryption;
 pub mod explain;
@@ -70,6 +71,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_outbound::events::EventTargets;
+use tenfour_types::direct::Ticket;
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 use thiserror::Error;
 
@@ -109,6 +111,14 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the gateway's default encryption and SSE-C settings.
     fn encryption_settings(&self) -> EncryptionSettings {
         EncryptionSettings::default()
+    }
+    /// Returns the limits for direct reads.
+    fn direct_read_settings(&self) -> direct::DirectReadSettings {
+        direct::DirectReadSettings::DISABLED
+    }
+    /// Returns a ticket with which a session's client can connect to the nodes, if there are any.
+    fn issue_ticket(&self, _session: u64, _expires_s: u64) -> Option<Ticket> {
+        None
     }
     /// Returns the cluster's feature level: the level that all of its processes support.
     fn feature_level(&self) -> Level {

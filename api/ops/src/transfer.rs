@@ -1,6 +1,7 @@
 //! Protocol-independent types exchanged between the front ends (HTTP and RDMA) and the `put` and
 //! `get` pipelines.
 
+use crate::direct::ClientRoute;
 use crate::notification::{DOCUMENT_NAME, NotificationRules, parse_arn};
 use crate::stored_acls;
 use crate::transport::Transports;
@@ -11,6 +12,7 @@ use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::{EventKind, EventNotification, NewVersion};
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
+use tenfour_types::direct::{self, Chunk, ClientAccess, DigestKind};
 use tenfour_types::{
     Attributes, BucketName, Checksum, CommandId, ETag, Headers, Manifest, ObjectKey, Retention,
     UploadId, VersionId, Versioning,
@@ -421,6 +423,15 @@ pub trait BodyStream: Send {
     }
     /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
+    /// Switches to a direct read, if the data and its nodes allow one. Must be called before the
+    /// first read. If this returns true, the data must be read with `next_direct`.
+    async fn start_direct(&mut self, _: ClientRoute) -> bool {
+        false
+    }
+    /// Returns the next stripe of a direct read, or `None` at the end.
+    async fn next_direct(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
+        Ok(None)
+    }
     /// Turns an unread body of a whole object into a pin of its version, or returns `None` if the
     /// backend cannot pin versions. With `keeps_key`, the pin's readers need no `unlock`.
     fn into_pinned(self: Box<Self>, _keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
@@ -433,6 +444,32 @@ pub trait PinnedBody: Send + Sync {
     /// Starts to read a half-open range within the object. Also returns the value for
     /// [`OpenObject::transports`].
     fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, Transports);
+}
+
+/// In a direct read, the requested bytes of one stripe, or as many of them as fit into the window.
+#[async_trait::async_trait]
+pub trait DirectStripe: Send + Sync {
+    /// Returns the chunks, which are adjacent and in order.
+    fn chunks(&self) -> &[Chunk];
+
+    /// Returns how the node of the chunk with this index reaches clients.
+    fn client_access(&self, chunk_index: usize) -> Option<&Arc<ClientAccess>>;
+
+    /// Orders the nodes to write each chunk that has a destination, and returns the digests of the
+    /// chunks that arrived. The caller must send the others itself.
+    ///
+    /// A late node may still write to a [`direct::Destination::Connection`] afterwards, so the client must
+    /// revoke that grant. For a [`direct::Destination::DcTarget`], this waits until the node's lease to
+    /// write has expired.
+    async fn deliver(
+        &self,
+        destinations: &[Option<direct::Destination>],
+        digest_kind: DigestKind,
+    ) -> Vec<Option<[u8; 32]>>;
+
+    /// Reads adjacent chunks through the gateway, which reconstructs them if necessary. `range`
+    /// holds offsets as in [`Chunk::offset`].
+    fn read(&self, range: std::ops::Range<u64>) -> Box<dyn BodyStream>;
 }
 
 /// Why a write failed. Nothing became visible, except possibly after `OutcomeUnknown`.

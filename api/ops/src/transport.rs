@@ -9,6 +9,8 @@ pub const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::
 
 /// Flag for data served from the gateway's cache, without any shard transfer.
 const CACHE_FLAG: u8 = 1 << 7;
+/// Flag for data that nodes wrote straight to the client.
+const DIRECT_FLAG: u8 = 1 << 6;
 
 /// A set of transports between the gateway and the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -18,6 +20,11 @@ impl Transports {
     /// The set for data served from the gateway's cache.
     pub fn cached() -> Self {
         Self(CACHE_FLAG)
+    }
+
+    /// The set for a direct read.
+    pub fn direct() -> Self {
+        Self(DIRECT_FLAG)
     }
 
     pub fn insert(&mut self, provider: Provider) {
@@ -44,16 +51,18 @@ impl FromIterator<Provider> for Transports {
     }
 }
 
-/// Formats as, for example, `shm`, `verbs,tcp` or `cache`.
+/// Formats as, for example, `shm`, `verbs,tcp`, `cache` or `direct`.
 impl fmt::Display for Transports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let providers = PROVIDERS
             .iter()
             .filter(|provider| self.0 & 1 << provider_bit_index(**provider) != 0);
         let cache_name = (self.0 & CACHE_FLAG != 0).then(|| "cache".to_owned());
+        let direct_name = (self.0 & DIRECT_FLAG != 0).then(|| "direct".to_owned());
         let names: Vec<String> = providers
             .map(Provider::to_string)
             .chain(cache_name)
+            .chain(direct_name)
             .collect();
         f.write_str(&names.join(","))
     }

@@ -5,6 +5,7 @@
 
 use crate::channel::MessageSender;
 use crate::copies::Copies;
+use crate::direct::DirectSession;
 use crate::follow_up::{FollowUp, FollowUpSender};
 use crate::handle_limits::HandleAccounts;
 use crate::handle_table::HandleTable;
@@ -50,6 +51,8 @@ pub(super) struct SessionContext {
     pub(super) allocator: ClientAllocator,
     /// Whether the greeting offered CRC digests in place of BLAKE3.
     pub(super) accepts_crc64: bool,
+    /// Set if the client was offered direct reads.
+    pub(super) direct: Option<DirectSession>,
     /// Limits how many CompleteUpload requests may be receiving their part lists at once.
     pub(super) part_list_permits: Semaphore,
     pub(super) slots: Slots,

@@ -1,7 +1,8 @@
 //! Follow-up messages that a client sends for a request in flight: notices that a chunk was
-//! written, further parts of a CompleteUpload's part list, the items of a batch, and credit for more
-//! listing entries.
+//! written, further parts of a CompleteUpload's part list, the items of a batch, credit for more
+//! listing entries, and grants for the chunks of a direct read.
 
+use tenfour_types::direct::ChunkGrant;
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::batch::{BATCH_ITEMS_MAX, ITEM_MESSAGES_MAX, ReadItem, WriteItem};
 use tenfour_types::native::{
@@ -15,6 +16,7 @@ pub(super) enum FollowUp {
     ListingCredit(u32),
     ReadItems(Vec<ReadItem>),
     WriteItems(Vec<WriteItem>),
+    Grants(Vec<ChunkGrant>),
 }
 
 /// The queue for a request's follow-up messages, and the kind that it accepts.
@@ -29,6 +31,7 @@ pub(super) enum FollowUpKind {
     ReadItems,
     /// The items of a `PutMany`, and then the notice that their bodies were written.
     WriteItems,
+    Grants,
 }
 
 impl FollowUpKind {
@@ -48,6 +51,7 @@ impl FollowUpKind {
     pub(super) fn accepts(self, follow_up: &FollowUp) -> bool {
         match (self, follow_up) {
             (Self::ChunkWritten | Self::WriteItems, FollowUp::ChunkWritten(_))
+            | (Self::Grants, FollowUp::Grants(_))
             | (Self::ListingCredit, FollowUp::ListingCredit(_)) => true,
             (Self::Parts, FollowUp::Parts(parts)) => parts.len() <= PARTS_PER_MESSAGE_MAX,
             (Self::ReadItems, FollowUp::ReadItems(items)) => {
@@ -67,6 +71,7 @@ impl FollowUpKind {
             Self::Parts => (PARTS_MAX as usize).div_ceil(PARTS_PER_MESSAGE_MAX),
             Self::ReadItems | Self::WriteItems => ITEM_MESSAGES_MAX,
             Self::ListingCredit => LIST_WINDOW_MAX as usize,
+            Self::Grants => 1,
         }
     }
 }

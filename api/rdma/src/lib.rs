@@ -4,8 +4,8 @@
 //! Start at [`RdmaServer`] in `server`, which accepts connections and limits their memory. `login`
 //! authenticates a connection, and `session` dispatches its concurrent requests to `objects`,
 //! `batch`, `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
-//! `body` receives the data of a PUT. `handles` serves open objects, and `copies` holds those that
-//! clients read one-sidedly.
+//! `body` receives the data of a PUT, and `send` sends that of a GET. `handles` serves open objects,
+//! and `copies` holds those that clients read one-sidedly.
 //!
 //! [`token`] implements a second mode, in which requests arrive over HTTP and only their bodies use
 //! RDMA.
@@ -20,6 +20,7 @@ mod channel;
 mod context;
 mod copies;
 mod digest;
+mod direct;
 mod encryption;
 mod follow_up;
 mod handle_limits;
@@ -30,12 +31,14 @@ mod login;
 mod memory;
 mod metrics;
 mod objects;
+mod send;
 mod server;
 mod session;
 mod slots;
 pub mod token;
 mod uploads;
 mod users;
+mod writer;
 
 pub use handle_limits::HandleLimits;
 pub use server::{RdmaServer, RdmaServerError, RdmaServerStatus};

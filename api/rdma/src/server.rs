@@ -336,6 +336,7 @@ impl PendingClient {
             keys,
             &self.client_memory,
             self.accepts_crc64,
+            greetings.0.supports_direct_reads(),
         )
         .await
     }

@@ -6,6 +6,7 @@
 
 use crate::channel::MessageSender;
 use crate::context::{FinalWrite, RequestState, ServerState, SessionContext, SlotRequest};
+use crate::direct::DirectSession;
 use crate::follow_up::{FollowUp, FollowUpKind};
 use crate::handle_table::HandleTable;
 use crate::login::{Client, expired_token_error};
@@ -100,6 +101,7 @@ impl Session {
         keys: SessionKeys,
         memory: &ClientMemory,
         accepts_crc64: bool,
+        supports_direct_reads: bool,
     ) -> Option<Self> {
         let sender = MessageSender::new(connection.clone(), keys.to_client);
         let Some(user_connection) = server.users.register_connection(&client.account()) else {
@@ -115,6 +117,15 @@ impl Session {
             requests_max: REQUESTS_MAX as u32,
             transport: connection.provider().to_string(),
         };
+        let direct = supports_direct_reads
+            .then(|| DirectSession::new(&*server.backend, &connection))
+            .flatten();
+        if let Some(direct) = &direct {
+            sender
+                .send(&ToClient::DirectReads(direct.offer))
+                .await
+                .ok()?;
+        }
         sender.send(&ToClient::Welcome(welcome)).await.ok()?;
         let context = SessionContext {
             shared: server,
@@ -125,6 +136,7 @@ impl Session {
             sender,
             allocator,
             accepts_crc64,
+            direct,
             part_list_permits: Semaphore::new(super::uploads::CONCURRENT_PART_LISTS_MAX),
             slots,
             handles: HandleTable::default(),
@@ -242,7 +254,9 @@ impl Session {
             return Err(SessionEnd::Protocol("trailing bytes after a message"));
         }
         match native::request::decode(message)? {
-            ToGateway::Request { request, .. } | ToGateway::RequestWithKey { request, .. }
+            ToGateway::Request { request, .. }
+            | ToGateway::RequestWithKey { request, .. }
+            | ToGateway::DirectRequest { request, .. }
                 if has_inline_body(&request.operation) =>
             {
                 Err(SessionEnd::Protocol(
@@ -253,6 +267,12 @@ impl Session {
             ToGateway::RequestWithKey { id, request, key } => {
                 self.handle_request(id, (request, Some(key)), None)
             }
+            ToGateway::DirectRequest { id, request } => {
+                let kind = FollowUpKind::for_operation(&request.operation);
+                let kind = kind.unwrap_or(FollowUpKind::Grants);
+                self.spawn_request(id, (request, None), None, Some(kind))
+            }
+            ToGateway::Grants { id, grants } => self.handle_follow_up(id, FollowUp::Grants(grants)),
             ToGateway::Written { id, chunk } => {
                 self.handle_follow_up(id, FollowUp::ChunkWritten(chunk))
             }
@@ -308,14 +328,24 @@ impl Session {
         (request, key): (Request, Option<CustomerKey>),
         slot_request: Option<SlotRequest>,
     ) -> Result<(), SessionEnd> {
-        let (follow_up_sender, follow_up_receiver) =
-            match FollowUpKind::for_operation(&request.operation) {
-                Some(kind) => {
-                    let (sender, follow_up_receiver) = mpsc::channel(kind.queue_capacity());
-                    (Some((kind, sender)), Some(follow_up_receiver))
-                }
-                None => (None, None),
-            };
+        let follow_up_kind = FollowUpKind::for_operation(&request.operation);
+        self.spawn_request(request_id, (request, key), slot_request, follow_up_kind)
+    }
+
+    fn spawn_request(
+        &mut self,
+        request_id: u32,
+        (request, key): (Request, Option<CustomerKey>),
+        slot_request: Option<SlotRequest>,
+        follow_up_kind: Option<FollowUpKind>,
+    ) -> Result<(), SessionEnd> {
+        let (follow_up_sender, follow_up_receiver) = match follow_up_kind {
+            Some(kind) => {
+                let (sender, follow_up_receiver) = mpsc::channel(kind.queue_capacity());
+                (Some((kind, sender)), Some(follow_up_receiver))
+            }
+            None => (None, None),
+        };
         {
             let mut requests_in_flight = self.context.in_flight.lock();
             if requests_in_flight.len() >= REQUESTS_MAX {

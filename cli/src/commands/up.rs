@@ -35,6 +35,10 @@ pub struct UpArguments {
     /// consecutive ports after this one.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
+    /// Let the nodes write large reads straight into the memory of RDMA clients. Each node then
+    /// listens for clients on a free port at its own address, and on a local socket.
+    #[arg(long, requires = "rdma")]
+    pub direct_reads: bool,
     /// Serve S3 over TLS with this PEM certificate, followed by its intermediate certificates.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     pub tls_certificate: Option<PathBuf>,
@@ -145,6 +149,7 @@ impl UpArguments {
             s3_address: self.s3,
             console: self.console_listen.unwrap_or(ConsoleListen::Auto),
             rdma_address: self.rdma,
+            direct_reads: self.direct_reads,
             tls: self.validate_tls_files()?,
             node_count: self.nodes,
             gateway_count: self.gateways,

@@ -92,6 +92,7 @@ impl<'a> Demo<'a> {
             s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
             console: ConsoleListen::Disabled,
             rdma_address: None,
+            direct_reads: false,
             tls: None,
             node_count: None,
             gateway_count: 1,

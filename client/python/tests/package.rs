@@ -103,3 +103,8 @@ fn client_works_over_every_transport() {
 fn gpu_array_checks_pass() {
     assert_script_passes_with_cluster("check_gpu.py");
 }
+
+#[test]
+fn nodes_write_into_arrays() {
+    assert_script_passes_with_cluster("check_direct.py");
+}

@@ -14,6 +14,7 @@ pub(super) use call::Call;
 use super::config::ClientConfig;
 use super::digest::DigestKind;
 use super::error::{Error, Failure};
+use super::node_links::NodeLinks;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rand::RngExt as _;
 use rand::rand_core::UnwrapErr;
@@ -26,6 +27,7 @@ use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, DeviceGrant, Domain, Endpoint, Frozen, Grant,
     Open, OperationError, ReadGrant, Received, Remote,
 };
+use tenfour_types::direct::Chunk;
 use tenfour_types::native::batch::ItemResult;
 use tenfour_types::native::login::{Secrets, SigningKey, format_access_key, format_date};
 use tenfour_types::native::{
@@ -54,6 +56,10 @@ pub(super) enum Event {
     Versions(Vec<VersionEntry>),
     /// The results of the next items of a batch.
     ItemResults(Vec<ItemResult>),
+    /// Chunks of a direct read, for which the gateway needs grants.
+    Assigned(Vec<Chunk>),
+    /// The offset and digests of adjacent chunks of a direct read that have been written.
+    Delivered(u64, Vec<[u8; 32]>),
     /// The final response, with the request's grants.
     Reply(Box<Reply>),
     /// The connection died, so no response will come. Returns the request's grants to the caller.
@@ -113,8 +119,8 @@ impl From<UnsentRequest> for Failure {
 
 pub(super) struct PendingRequest {
     /// Sends events to the caller. The channel is unbounded, but the protocol limits what can be
-    /// queued for a request to 4 chunk messages, 16 listing messages or the results of one batch, and
-    /// one response.
+    /// queued for a request to 4 chunk messages, 16 listing messages, the results of one batch or one
+    /// message for each stripe in a direct read's window, and one response.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
@@ -125,6 +131,8 @@ pub(super) struct LinkCore {
     pub(super) connection: Connection,
     state: Mutex<LinkState>,
     pub(super) transport_name: String,
+    /// Set if the gateway offers direct reads.
+    pub(super) nodes: Option<Arc<NodeLinks>>,
 }
 
 #[derive(Default)]
@@ -254,8 +262,13 @@ impl Link {
         }
         let keys = secrets.session_keys();
         let mut opener = Opener::new(keys.to_client);
-        let frame = self::receive_message(&connection).await?;
-        let welcome = match open_frame(&mut opener, &frame)? {
+        let mut message = open_frame(&mut opener, &receive_message(&connection).await?)?;
+        let mut nodes = None;
+        if let ToClient::DirectReads(offer) = message {
+            nodes = (!connection.is_encrypted()).then(|| NodeLinks::new(domain.clone(), offer));
+            message = open_frame(&mut opener, &receive_message(&connection).await?)?;
+        }
+        let welcome = match message {
             ToClient::Welcome(welcome) => welcome,
             ToClient::Closing(error) => return Err(Error::Refused(error)),
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
@@ -272,6 +285,7 @@ impl Link {
             welcome,
             customer_key,
             digest_kind,
+            nodes,
         ))
     }
 
@@ -281,6 +295,7 @@ impl Link {
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
         digest_kind: DigestKind,
+        nodes: Option<Arc<NodeLinks>>,
     ) -> Arc<Self> {
         let state = LinkState {
             slots: welcome.slots,
@@ -290,6 +305,7 @@ impl Link {
             connection,
             state: Mutex::new(state),
             transport_name: welcome.transport,
+            nodes,
         });
         let receive_task = tokio::spawn(receive::run(core.clone(), opener));
         let request_permits = Arc::new(Semaphore::new(welcome.requests_max as usize));

@@ -133,9 +133,7 @@ impl Client {
                     };
                 }
                 Event::Broken(_) => return Err(Failure::connection_broken(false)),
-                Event::ChunkDestination(..) | Event::ItemResults(_) => {
-                    return Err(unexpected_response());
-                }
+                _ => return Err(unexpected_response()),
             }
         }
     }

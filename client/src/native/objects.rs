@@ -2,8 +2,9 @@
 
 use super::config::GetOptions;
 use super::digest::DigestKind;
+use super::direct::{self, ReadResponse};
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestGrants, UnsentRequest};
+use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants};
 use super::results::{Deleted, Got, Head, Served};
 use super::retry::{RetrySafety, RetryState};
 use super::versions::translate_unsupported_error;
@@ -122,56 +123,18 @@ impl Client {
             DigestKind::Blake3 => Operation::Get { read, destination },
             DigestKind::Crc64 => Operation::GetCrc64 { read, destination },
         };
-        let grants = RequestGrants {
-            write_grant: Some(grant),
-            ..RequestGrants::default()
-        };
-        let mut call = match link.register_call(grants).await {
-            Ok(call) => call,
-            Err(UnsentRequest { failure, grants }) => {
-                return (grants.into_buffer().await, Err(failure));
+        let request = object_request(bucket, key, operation);
+        let response_timeout = self.response_timeout(bytes);
+        let (buffer, result) =
+            direct::read(link, request, (grant, range.clone()), response_timeout).await;
+        let result = match result {
+            Ok(response) => {
+                let data = buffer.as_ref().and_then(|buffer| buffer.get(range));
+                verify_get(link, response, data.unwrap_or_default()).await
             }
+            Err(failure) => Err(failure),
         };
-        if let Err(failure) = call.send(object_request(bucket, key, operation)).await {
-            return (
-                call.reclaim_grants().await.into_buffer().await,
-                Err(failure),
-            );
-        }
-        match call.wait_for_reply(self.response_timeout(bytes)).await {
-            Ok(Reply {
-                node_transport,
-                result,
-                grants,
-            }) => {
-                let Some(grant) = grants.write_grant else {
-                    return (None, Err(Failure::connection_broken(false)));
-                };
-                // Sealing revokes the grant, so the gateway can no longer modify the bytes.
-                let buffer = grant.seal().await.into_buffer();
-                let transport_info = Served {
-                    carrier: link.transport_name().to_owned(),
-                    fabric: node_transport,
-                };
-                let read_result = match result {
-                    Ok(response) => {
-                        verify_read(
-                            response,
-                            buffer.get(range).unwrap_or_default(),
-                            transport_info,
-                            link.digest_kind,
-                        )
-                        .await
-                    }
-                    Err(error) => Err(error.into()),
-                };
-                (Some(buffer), read_result)
-            }
-            Err(grants) => (
-                grants.into_buffer().await,
-                Err(Failure::connection_broken(false)),
-            ),
-        }
+        (buffer, result)
     }
 
     /// Returns an object's metadata.
@@ -348,4 +311,12 @@ pub(super) async fn verify_read(
     } else {
         Err(Failure::not_applied(Error::Corrupt))
     }
+}
+
+/// Like [`verify_read`], for a read that may have been direct.
+async fn verify_get(link: &Link, read: ReadResponse, buffer: &[u8]) -> Result<Got, Failure> {
+    let (result, digest) = parse_read_response(read.response, buffer.len(), read.served)?;
+    let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
+    read.verifier.verify(link, data, digest).await?;
+    Ok(result)
 }

@@ -10,7 +10,8 @@ use tenfour_types::{Checksum, ETag};
 pub struct Served {
     /// Transport between client and gateway: `shm`, `tcp`, `verbs` or `http`.
     pub carrier: String,
-    /// Transport between gateway and nodes, if the gateway reports it.
+    /// Transport between gateway and nodes, if the gateway reports it; `direct` if the nodes wrote
+    /// the data straight to this client.
     pub fabric: String,
 }
 

@@ -197,7 +197,11 @@ impl Client {
         };
         let open_connections = shared_link.connections.iter().filter_map(Weak::upgrade);
         open_connections
-            .map(|core| core.connection.liveness_fd().as_raw_fd())
+            .flat_map(|core| {
+                let mut lifelines = vec![core.connection.liveness_fd().as_raw_fd()];
+                lifelines.extend(core.nodes.iter().flat_map(|nodes| nodes.lifelines()));
+                lifelines
+            })
             .collect()
     }
 

@@ -35,6 +35,16 @@ pub struct NodeFile {
     /// Registered memory for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
+    /// Like `listen`, for native clients that receive direct reads; disabled by default.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub client_listen: Vec<String>,
+    /// Registered memory for the clients of `client_listen`, in addition to `staging`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_memory: Option<ByteSize>,
+    /// Registered memory for direct reads of `x-amz-rdma-token` clients with DC targets; 0 disables
+    /// them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub client_token_memory: ByteSize,
     /// Size of a segment file.
     #[serde(default = "defaults::segment")]
     pub segment: ByteSize,
@@ -71,6 +81,16 @@ pub struct NodeFile {
     /// `text` or `json`. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_format: Option<LogFormat>,
+}
+
+impl NodeFile {
+    /// Returns `client_memory`, or its default.
+    pub fn client_memory_bytes(&self) -> usize {
+        self.client_memory.map_or(
+            tenfour_node::config::CLIENT_BYTES_DEFAULT,
+            ByteSize::as_usize,
+        )
+    }
 }
 
 /// A `[[target]]` section, which configures one disk.
@@ -255,6 +275,12 @@ pub struct GatewayFile {
     /// Memory for the open objects that clients read one-sidedly; 0 disables such reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub one_sided_memory: Option<ByteSize>,
+    /// Ranges of at least this size are read directly from nodes that serve clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub direct_read_min: Option<ByteSize>,
+    /// Maximum bytes of direct reads in flight to one client; 0 disables direct reads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub direct_read_window: Option<ByteSize>,
     /// Maximum number of concurrent HTTP connections.
     #[serde(default = "defaults::connections")]
     pub connections_max: usize,

@@ -30,6 +30,7 @@ use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::ConfigScope;
 use tenfour_ops::audit::AuditLog;
+use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::requester::directory;
 use tenfour_ops::trace::Tracer;
@@ -46,6 +47,8 @@ const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
 /// Minimum interval between deliveries of bucket access logs. Each delivery creates one object per
 /// logged bucket.
 const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Valid sizes of `direct_read_window`, other than 0.
+const DIRECT_READ_WINDOWS: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
 /// `coredump_filter` value (see core(5)) that dumps ELF headers and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 /// Response to requests that arrive before the gateway is ready.
@@ -359,6 +362,7 @@ pub(super) fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<Ga
         node_down_timeout: Duration::from_millis(file.node_down_after_ms),
         lifecycle_day: validate_lifecycle_day(file.lifecycle_day)?,
         encryption: encryption_settings(file),
+        direct_reads: direct_read_settings(file)?,
         events: EventsConfig {
             region: file.region.clone(),
             targets: file
@@ -377,6 +381,24 @@ pub(super) fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<Ga
             file.cluster.cluster_key()?,
             file.cluster.metadata.clone(),
         )
+    })
+}
+
+pub(super) fn direct_read_settings(file: &GatewayFile) -> Result<DirectReadSettings> {
+    let defaults = DirectReadSettings::default();
+    let window_bytes = match file.direct_read_window {
+        None => defaults.window_bytes,
+        Some(window) if window.0 == 0 || DIRECT_READ_WINDOWS.contains(&window.0) => window.0 as u32,
+        Some(window) => bail!(
+            "invalid direct_read_window = {window}: must be between 1MiB and 1GiB, or 0 to disable \
+             direct reads"
+        ),
+    };
+    Ok(DirectReadSettings {
+        min_bytes: file
+            .direct_read_min
+            .map_or(defaults.min_bytes, |size| size.0),
+        window_bytes,
     })
 }
 

@@ -358,6 +358,9 @@ fn node_config(
         disks: disks.iter().map(|disk| disk.to_disk_config(map)).collect(),
         map: Arc::clone(map),
         staging_bytes: file.staging.as_usize(),
+        client_listen: client_listen_endpoints(file)?,
+        client_bytes: file.client_memory_bytes(),
+        client_dc_bytes: file.client_token_memory.as_usize(),
         segment_bytes: u32::try_from(file.segment.0)
             .context("the `segment` option must be less than 4GiB")?,
         repair: RepairConfig {
@@ -385,21 +388,42 @@ fn node_config(
     })
 }
 
-/// Returns the endpoints to listen on. They are advertised to other processes, so wildcard
-/// addresses are rejected.
+/// Returns the endpoints of the shard service.
 pub(super) fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
-    let endpoints = file
-        .fabric
-        .parse::<Fabric>()?
-        .listen_endpoints(&file.listen)
-        .context("invalid `listen` option")?;
+    advertised_endpoints(file.fabric.parse()?, &file.listen, "listen", "gateways")
+}
+
+/// Returns the endpoints at which clients receive direct reads.
+pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
+    if file.client_listen.is_empty() {
+        return Ok(Vec::new());
+    }
+    advertised_endpoints(
+        Fabric::Auto,
+        &file.client_listen,
+        "client_listen",
+        "clients",
+    )
+}
+
+/// Expands the `addresses` of an option. They are advertised to `peers`, so wildcard addresses are
+/// rejected.
+fn advertised_endpoints(
+    fabric: Fabric,
+    addresses: &[String],
+    option: &str,
+    peers: &str,
+) -> Result<Vec<ListenEndpoint>> {
+    let endpoints = fabric
+        .listen_endpoints(addresses)
+        .with_context(|| format!("invalid `{option}` option"))?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint
             .ip()
             .is_some_and(|address| address.is_unspecified())
         {
             bail!(
-                "invalid `listen` option: {endpoint} is a wildcard address; specify the address that gateways \
+                "invalid `{option}` option: {endpoint} is a wildcard address; specify the address that {peers} \
                  should connect to"
             );
         }

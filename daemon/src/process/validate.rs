@@ -17,7 +17,7 @@ use tenfour_api_rdma::CLIENT_MEMORY_BYTES_MIN;
 use tenfour_gateway::POOL_BYTES_MIN;
 use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_node::STAGING_BYTES_MIN;
-use tenfour_node::config::REPAIR_BYTES_MIN;
+use tenfour_node::config::{CLIENT_BYTES_MIN, REPAIR_BYTES_MIN};
 use tenfour_node::disk::BLOCK_BYTES;
 use tenfour_rdma::{Endpoint, Fabric};
 use tenfour_report::units::ByteSize;
@@ -125,6 +125,22 @@ impl Validate for NodeFile {
                 "listen: {address} is a wildcard address; specify the address that gateways should connect to"
             );
         }
+        for address in fabric_addresses("client_listen", &self.client_listen)? {
+            ensure!(
+                !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),
+                "client_listen: {address} is a wildcard address; specify the address that clients should connect to"
+            );
+        }
+        if let Some(size) = self.client_memory {
+            require_at_least("client_memory", size, CLIENT_BYTES_MIN)?;
+        }
+        if self.client_token_memory.0 > 0 {
+            require_at_least(
+                "client_token_memory",
+                self.client_token_memory,
+                CLIENT_BYTES_MIN,
+            )?;
+        }
         require_at_least("staging", self.staging, STAGING_BYTES_MIN)?;
         require_at_least("segment", self.segment, 4 * RECORD_BYTES_MAX)?;
         ensure!(
@@ -158,6 +174,7 @@ impl Validate for NodeFile {
     fn validate_host(&self, _: &Path) -> Result<()> {
         self.cluster.cluster_key()?;
         node::listen_endpoints(self)?;
+        node::client_listen_endpoints(self)?;
         self.disks.iter().try_for_each(disks::check_new_disk)?;
         require_local(&self.tcp_listeners())
     }
@@ -166,6 +183,7 @@ impl Validate for NodeFile {
         let addresses = fabric_addresses("listen", &self.listen).unwrap_or_default();
         addresses
             .into_iter()
+            .chain(fabric_addresses("client_listen", &self.client_listen).unwrap_or_default())
             .chain(self.ready_listen.clone())
             .collect()
     }
@@ -177,6 +195,7 @@ impl Validate for GatewayFile {
         self.fabric.parse::<Fabric>()?;
         gateway::parse_etag_kind(&self.etag)?;
         gateway::parse_sigv2(&self.sigv2)?;
+        gateway::direct_read_settings(self)?;
         gateway::validate_lifecycle_day(self.lifecycle_day)?;
         gateway::validate_bucket_log_interval(self.bucket_logs_every)?;
         if !["auto", "cpu", "gpu"].contains(&self.codec.as_str()) {

@@ -62,6 +62,8 @@ node:
   replaceLost: true
   # Nodes in one zone (topology.kubernetes.io/zone) fail together, and shards are spread over zones. Needs Kubernetes 1.35; older ones count as one zone.
   zones: true
+  # Let RDMA clients receive large reads straight from the nodes, on port 9203. They must be able to reach the nodes' pods.
+  directReads: false
   # Options of `tenfour node`.
   options: {}
   resources:

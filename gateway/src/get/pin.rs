@@ -79,6 +79,16 @@ impl VersionPin {
         }
     }
 
+    /// Creates the pin for a reader of a part of this reader's range, after renewal has started.
+    pub(super) fn share(&self) -> Self {
+        Self {
+            ticket: None,
+            renewal: self.renewal.clone(),
+            last_retry_offset: None,
+            ..*self
+        }
+    }
+
     /// Starts renewing the ticket if more data remains to be read, and otherwise releases the
     /// ticket. Called when data is delivered, because from that point a slow client can prolong the
     /// read.

@@ -59,6 +59,7 @@ impl PinnedBody for PinnedObject {
             ready_at: Instant::now(),
             parked_buffer: None,
             version_pin,
+            direct_read: None,
         };
         increment(&self.gateway.counters().gets);
         let transports = reader.prepare_first_stripe();

@@ -4,25 +4,32 @@
 //! request owns memory that the node may still write to. If the node's access to that memory were
 //! revoked, a late write would break the whole connection.
 
+mod deliveries;
+
+pub(crate) use deliveries::DeliveryResponse;
+
 use super::Inbox;
 use super::outstanding::{Lateness, OutstandingRequests, RequestKind};
 use bytes::Bytes;
+use deliveries::PendingDelivery;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{
     Buffer, Completion, Connection, Frozen, Grant, OperationError, Provider, Remote,
     WHILE_CONNECTED,
 };
+use tenfour_types::direct::{ClientAccess, DeliveryError};
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::shard_service::{
     BlockRange, FromNode, ShardError, ShardRef, ShardTable, ToNode,
 };
 use tenfour_types::{DiskId, Epoch, Level, NodeId, Wire};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// Maximum number of outstanding requests per node, excluding stores. Further ones fail with
 /// `Busy`.
@@ -37,6 +44,8 @@ pub(crate) enum NodeError {
     Busy,
     #[error("the node returned an error: {0}")]
     Rejected(#[from] ShardError),
+    #[error("the node did not deliver the chunk: {0}")]
+    NotDelivered(DeliveryError),
 }
 
 /// Proof that a node acknowledged a record as durable. Constructed only from that acknowledgement.
@@ -66,11 +75,14 @@ pub(crate) struct Link {
     node: NodeId,
     connection: Connection,
     state: Mutex<State>,
+    client_access: watch::Sender<Option<Arc<ClientAccess>>>,
+    has_requested_client_access: AtomicBool,
 }
 
 struct State {
     stores: HashMap<u16, PendingStore>,
     requests: HashMap<u32, PendingRequest>,
+    deliveries: HashMap<u32, PendingDelivery>,
     last_request_id: u32,
     outstanding_requests: OutstandingRequests,
     /// Time of the last request other than a probe.
@@ -114,12 +126,15 @@ pub(crate) enum Waiter {
     Call(oneshot::Sender<FromNode>),
     /// A liveness probe.
     Probe,
+    /// The link itself, which remembers how the node reaches clients.
+    ClientAccess,
 }
 
 /// The latency of a response, by kind of request.
 pub(super) enum ResponseLatency {
     Store(Duration),
     Fetch(Duration),
+    Delivery(Duration),
     Other,
 }
 
@@ -129,6 +144,7 @@ impl Link {
         let state = State {
             stores: HashMap::new(),
             requests: HashMap::new(),
+            deliveries: HashMap::new(),
             last_request_id: 0,
             outstanding_requests: OutstandingRequests::new(slot_count),
             last_used: Instant::now(),
@@ -139,6 +155,8 @@ impl Link {
             node,
             connection,
             state: Mutex::new(state),
+            client_access: watch::Sender::default(),
+            has_requested_client_access: AtomicBool::new(false),
         }
     }
 
@@ -153,7 +171,7 @@ impl Link {
     /// Whether no requests are outstanding.
     pub(super) fn is_idle(&self) -> bool {
         let state = self.state.lock();
-        state.stores.is_empty() && state.requests.is_empty()
+        state.stores.is_empty() && state.requests.is_empty() && state.deliveries.is_empty()
     }
 
     /// Whether the link is idle and has not been used for `threshold`.
@@ -479,7 +497,10 @@ impl Link {
             }
             // The caller may have stopped waiting.
             (Waiter::Call(sender), message) => drop(sender.send(message)),
-            (Waiter::Probe, _) => {}
+            (Waiter::ClientAccess, FromNode::ClientAccess { access, .. }) => {
+                self.client_access.send_replace(Some(Arc::new(access)));
+            }
+            (Waiter::Probe | Waiter::ClientAccess, _) => {}
         }
         ResponseLatency::Other
     }
@@ -509,14 +530,18 @@ impl Link {
 
     /// Marks the connection as closed, and fails all outstanding requests.
     pub(super) fn fail_all_requests(&self) {
-        let (stores, requests) = {
+        let (stores, requests, deliveries) = {
             let mut state = self.state.lock();
             state.is_closed = true;
             (
                 std::mem::take(&mut state.stores),
                 std::mem::take(&mut state.requests),
+                std::mem::take(&mut state.deliveries),
             )
         };
+        for delivery in deliveries.into_values() {
+            delivery.complete(Err(NodeError::Disconnected));
+        }
         for store in stores.into_values() {
             store.inbox.deliver(
                 StoreResponse {
@@ -535,7 +560,7 @@ impl Link {
                 Waiter::FetchMany { inbox, tag, .. } => {
                     inbox.deliver(FetchManyResponse { tag, result: None }, false);
                 }
-                Waiter::Call(_) | Waiter::Probe => {}
+                Waiter::Call(_) | Waiter::Probe | Waiter::ClientAccess => {}
             }
         }
     }

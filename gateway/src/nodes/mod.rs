@@ -20,7 +20,9 @@ mod wait_queue;
 pub(crate) use credits::Credit;
 pub(crate) use fill::DiskFill;
 pub(crate) use inbox::Inbox;
-pub(crate) use link::{FetchManyResponse, FetchResponse, Link, NodeError, StoreAck, StoreResponse};
+pub(crate) use link::{
+    DeliveryResponse, FetchManyResponse, FetchResponse, Link, NodeError, StoreAck, StoreResponse,
+};
 pub(crate) use rejections::RejectReason;
 
 use crate::latency::LatencyTracker;
@@ -62,6 +64,7 @@ pub(crate) struct NodesConfig {
     pub(crate) upgrade_interval: Duration,
     pub(crate) store_latency: LatencyTracker,
     pub(crate) fetch_latency: LatencyTracker,
+    pub(crate) delivery_latency: LatencyTracker,
 }
 
 /// A snapshot of which nodes and disks are responsive.
@@ -340,6 +343,11 @@ impl Nodes {
     /// Time after which a fetch is overdue.
     pub(crate) fn fetch_hedge_delay(&self) -> Duration {
         self.shared.config.fetch_latency.hedge_delay()
+    }
+
+    /// Time without progress after which the deliveries of a direct read are overdue.
+    pub(crate) fn delivery_hedge_delay(&self) -> Duration {
+        self.shared.config.delivery_latency.hedge_delay()
     }
 
     /// Records that a disk rejected a shard.

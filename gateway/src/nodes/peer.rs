@@ -421,8 +421,10 @@ async fn receive_messages(
                 | FromNode::Verified { request, .. }
                 | FromNode::Status { request, .. }
                 | FromNode::Copies { request, .. }
+                | FromNode::ClientAccess { request, .. }
                 | FromNode::Topology { request, .. }),
             ) => link.complete_request(request, message),
+            Ok(FromNode::Delivered { request, result }) => link.complete_delivery(request, result),
             Ok(FromNode::Slots { .. }) => {
                 return "protocol error: the node sent its list of staging slots twice".to_owned();
             }
@@ -434,6 +436,9 @@ async fn receive_messages(
         match latency {
             ResponseLatency::Store(elapsed) => nodes_state.config.store_latency.record(elapsed),
             ResponseLatency::Fetch(elapsed) => nodes_state.config.fetch_latency.record(elapsed),
+            ResponseLatency::Delivery(elapsed) => {
+                nodes_state.config.delivery_latency.record(elapsed);
+            }
             ResponseLatency::Other => {}
         }
     }
@@ -513,6 +518,7 @@ mod tests {
             node_down_timeout: Duration::from_secs(3),
             store_latency: latency(),
             fetch_latency: latency(),
+            delivery_latency: latency(),
         };
         let nodes_state = Arc::new(Shared::new(
             config,

@@ -2,10 +2,11 @@
 //! names this cluster and node, and staging memory is available.
 
 use super::NodeState;
+use super::clients::Clients;
 use super::session::{Session, wait_for_stop};
 use super::staging::{STAGING_BYTES_MIN, StagingMemory};
 use crate::StartError;
-use crate::config::{NodeConfig, REPAIR_BYTES_MIN};
+use crate::config::{CLIENT_BYTES_MIN, NodeConfig, REPAIR_BYTES_MIN};
 use std::sync::Arc;
 use tenfour_rdma::{
     AcceptError, Domain, DomainConfig, Endpoint, IncomingConnection, Listener, MESSAGE_BYTES_MAX,
@@ -37,6 +38,13 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
     if config.staging_bytes < STAGING_BYTES_MIN {
         return Err(StartError::Config(
             "the staging memory must be at least 16 MiB",
+        ));
+    }
+    if config.client_bytes < CLIENT_BYTES_MIN
+        || (1..CLIENT_BYTES_MIN).contains(&config.client_dc_bytes)
+    {
+        return Err(StartError::Config(
+            "the memory for clients must be at least 16 MiB",
         ));
     }
     if config.slots_per_peer == 0 {
@@ -105,6 +113,12 @@ impl Listeners {
             tasks: Vec::new(),
             stop_sender,
         };
+        let (clients, client_listeners) = Clients::open(config).await?;
+        let clients = node_state.clients.get_or_init(|| Arc::new(clients));
+        for listener in client_listeners {
+            let accept_future = clients.clone().accept_loop(listener, stop_receiver.clone());
+            listener_set.tasks.push(tokio::spawn(accept_future));
+        }
         let listen_result = staging.domain.listen_all(&config.fabric).await;
         let listeners =
             listen_result.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;

@@ -6,7 +6,9 @@
 //! Invariant: whatever a peer sends, and however it fails, its staging slots return to the pool and
 //! other peers are unaffected.
 
+mod clients;
 mod copies;
+mod delivery;
 mod epoch_check;
 mod listen;
 mod responses;
@@ -22,9 +24,10 @@ use crate::config::NodeConfig;
 use crate::disk_state::{DiskOpenState, DiskOpenStates};
 use crate::repair::ReconstructionHelper;
 use crate::store::DiskStore;
+use clients::Clients;
 use epoch_check::EpochCheck;
 use parking_lot::RwLock;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use tenfour_rdma::Buffer;
 use tenfour_types::shard_service::{DiskStatus, ShardError, ShardRef, Topology};
 use tenfour_types::{ClusterId, DiskId, NodeId};
@@ -43,6 +46,8 @@ pub(crate) struct NodeState {
     reconstructor: RwLock<Weak<ReconstructionHelper>>,
     /// The topology that the metadata service reported last.
     topology: RwLock<Option<Arc<Topology>>>,
+    /// Set before the shard service accepts connections.
+    clients: OnceLock<Arc<Clients>>,
     cluster: ClusterId,
     node: NodeId,
     slots_per_peer: u16,
@@ -83,6 +88,7 @@ impl NodeState {
             epoch_check: EpochCheck::new(node),
             reconstructor: RwLock::default(),
             topology: RwLock::default(),
+            clients: OnceLock::new(),
             cluster,
             node,
             slots_per_peer,

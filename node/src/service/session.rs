@@ -12,6 +12,7 @@ mod fetch_many;
 
 use super::NodeState;
 use super::copies::{PENDING_PAGES_MAX, list_page};
+use super::delivery::Deliveries;
 use super::responses::{FetchRequest, PendingResponse, ShardWrite, StorageResponse};
 use super::staging::SlotReservation;
 use crate::store::{
@@ -76,6 +77,7 @@ pub(super) struct Session {
     listings_in_flight: usize,
     pending_verify_requests: HashMap<u32, PendingVerify>,
     deferred_completions: VecDeque<Completion<()>>,
+    deliveries: Arc<Deliveries>,
     /// Whether the peer is a repairing node, whose reads have lower priority than those of clients.
     is_background: bool,
 }
@@ -107,6 +109,7 @@ impl Session {
         // fetch or a shard being verified, and their numbers are all limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
+            deliveries: Deliveries::new(node_state.clone(), connection.clone()),
             node_state,
             pool: connection.pool().clone(),
             connection,
@@ -393,6 +396,21 @@ impl Session {
                 ranges,
                 destination,
             } => self.fetch_many(request, &ranges, destination).await,
+            ToNode::ClientAccess { request } => {
+                let clients = self.node_state.clients.get();
+                let access = clients
+                    .map(|clients| clients.access.clone())
+                    .unwrap_or_default();
+                self.send(&FromNode::ClientAccess { request, access }).await
+            }
+            ToNode::Deliver { request, delivery } => {
+                self.deliveries.start(request, delivery).await;
+                Ok(())
+            }
+            ToNode::StartWrite { request, prepared } => {
+                self.deliveries.start_write(request, prepared).await;
+                Ok(())
+            }
             ToNode::Verify { request, shards } => self.verify(request, &shards).await,
             ToNode::Status { request } => {
                 let statuses = self.node_state.statuses();

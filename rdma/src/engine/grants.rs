@@ -355,6 +355,18 @@ impl GrantTable {
         drop(released_buffer);
     }
 
+    /// Bug injected for testing: takes a part of a divided buffer out of its grant without revoking
+    /// the key.
+    #[cfg(feature = "planted-bugs")]
+    fn take_part_without_revoking(&self, key: u64) -> Option<Buffer> {
+        let mut state = self.state.lock();
+        let GrantedMemory::Writable(buffer) = &mut state.entries.get_mut(&key)?.memory else {
+            return None;
+        };
+        let alias = buffer.duplicate_part_unsound()?;
+        Some(std::mem::replace(buffer, alias))
+    }
+
     fn finish_write(&self, key: u64, buffer: Buffer) {
         let mut state = self.state.lock();
         let Slot::Occupied(mut slot) = state.entries.entry(key) else {
@@ -459,6 +471,14 @@ impl GrantHandle {
         &mut self,
         is_sealing: bool,
     ) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
+        #[cfg(feature = "planted-bugs")]
+        if !self.is_revoked
+            && tenfour_types::bugs::is_planted(tenfour_types::bugs::Bug::DirectGrantNotRevoked)
+            && let Some(part) = self.table.take_part_without_revoking(self.remote.key)
+        {
+            self.is_revoked = true;
+            return Ok(Some(GrantedMemory::Writable(part)));
+        }
         match std::mem::replace(&mut self.is_revoked, true) {
             true => Ok(None),
             false => self.table.revoke(self.remote.key, is_sealing),

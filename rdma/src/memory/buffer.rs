@@ -30,6 +30,11 @@ enum Backing {
         is_writable: bool,
         _keepalive: Option<Keepalive>,
     },
+    /// A range of a buffer that was divided by [`super::BufferParts`].
+    Part {
+        whole: Arc<Buffer>,
+        start: usize,
+    },
 }
 
 impl Buffer {
@@ -62,6 +67,18 @@ impl Buffer {
         }
     }
 
+    /// Creates a buffer for `range` of `whole`, or returns `None` if that is out of bounds. The
+    /// caller must ensure that nothing else accesses these bytes while the part exists.
+    pub(super) fn from_part(whole: Arc<Buffer>, range: Range<usize>) -> Option<Self> {
+        (range.end <= whole.bytes).then(|| Self {
+            backing: Backing::Part {
+                whole,
+                start: range.start,
+            },
+            bytes: range.len(),
+        })
+    }
+
     /// Makes the buffer immutable, so that it can be shared.
     pub fn freeze(self) -> Frozen {
         let range = 0..self.bytes;
@@ -82,6 +99,7 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(pages) => pages.offset(),
             Backing::Adopted { memory, start, .. } => memory.offset() + start,
+            Backing::Part { whole, start } => whole.pool_offset() + start,
         }
     }
 
@@ -90,6 +108,7 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(_) => None,
             Backing::Adopted { memory, .. } => Some(memory),
+            Backing::Part { whole, .. } => whole.adopted_memory(),
         }
     }
 
@@ -103,6 +122,7 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(pages) => pages.pool(),
             Backing::Adopted { memory, .. } => &memory.pool,
+            Backing::Part { whole, .. } => whole.pool(),
         }
     }
 
@@ -116,6 +136,18 @@ impl Buffer {
         Some(Self::from_pool(pages.duplicate_unsound(), self.bytes))
     }
 
+    /// Like `duplicate_unsound`, for a part of a divided buffer.
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) fn duplicate_part_unsound(&self) -> Option<Self> {
+        let Backing::Part { whole, start } = &self.backing else {
+            return None;
+        };
+        Self::from_part(
+            Arc::new(whole.duplicate_unsound()?),
+            *start..start + self.bytes,
+        )
+    }
+
     fn base_ptr(&self) -> *mut u8 {
         match &self.backing {
             // SAFETY: the pages are inside the pool's mapping, which the allocator covers exactly.
@@ -126,6 +158,8 @@ impl Buffer {
             Backing::Adopted { memory, start, .. } => unsafe {
                 memory.start().as_ptr().add(*start)
             },
+            // SAFETY: the range lies inside the whole buffer.
+            Backing::Part { whole, start } => unsafe { whole.base_ptr().add(*start) },
         }
     }
 }

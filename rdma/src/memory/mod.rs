@@ -17,6 +17,7 @@ mod host;
 mod mapping;
 mod pages;
 mod partitions;
+mod parts;
 mod pool;
 mod region;
 
@@ -31,6 +32,7 @@ pub(crate) use host::DmaBuf;
 pub use host::HostMemory;
 pub(crate) use mapping::{Mapping, REQUIRED_SEALS};
 pub use pages::LeaseError;
+pub use parts::BufferParts;
 pub use pool::Pool;
 pub use region::HostRegion;
 

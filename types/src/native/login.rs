@@ -46,6 +46,8 @@ const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
 /// Starts the nonce of a gateway that accepts CRC digests on this connection. The transcript covers
 /// it, so it cannot be added in transit.
 const CRC64_MARKER: [u8; 8] = *b"CRC64SUM";
+/// Starts the nonce of a client that understands the messages of direct reads.
+const DIRECT_READS_MARKER: [u8; 8] = *b"DIRECTRD";
 
 /// Each side's first message: 3 bytes of magic, the version and a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,6 +90,17 @@ impl Greeting {
     /// Whether the gateway accepts [`super::crc64_digest`] and [`super::Operation::GetCrc64`].
     pub fn accepts_crc64(&self) -> bool {
         self.nonce.starts_with(&CRC64_MARKER)
+    }
+
+    /// Marks a client's greeting as supporting direct reads.
+    pub fn with_direct_reads(mut self) -> Self {
+        self.nonce[..DIRECT_READS_MARKER.len()].copy_from_slice(&DIRECT_READS_MARKER);
+        self
+    }
+
+    /// Whether the client accepts [`super::ToClient::DirectReads`].
+    pub fn supports_direct_reads(&self) -> bool {
+        self.nonce.starts_with(&DIRECT_READS_MARKER)
     }
 
     pub fn encode(&self) -> [u8; GREETING_BYTES] {

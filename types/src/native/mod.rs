@@ -28,7 +28,7 @@ mod document;
 mod tests;
 mod vectors;
 
-pub use digest::{crc64_digest, is_crc64_digest};
+pub use digest::{crc64_digest, crc64_of_digest, is_crc64_digest};
 pub use frame::{FrameError, HEADER_BYTES, Opener, Sealer};
 pub use handles::HandleOperation;
 pub use login::{Greeting, Login, LoginResponse, SessionKeys};

@@ -2,6 +2,7 @@
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use super::batch::{ReadItem, WriteItem};
+use crate::direct::ChunkGrant;
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -52,6 +53,12 @@ pub enum ToGateway {
     ReadItems { id: u32, items: Vec<ReadItem> },
     /// The next items of an [`Operation::PutMany`].
     WriteItems { id: u32, items: Vec<WriteItem> },
+    /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read. Sent only
+    /// after [`super::ToClient::DirectReads`].
+    DirectRequest { id: u32, request: Request },
+    /// The response to [`super::ToClient::Assign`]: one grant for each chunk, or none at all to
+    /// cancel the read.
+    Grants { id: u32, grants: Vec<ChunkGrant> },
 }
 
 /// A customer-provided AES-256 key (SSE-C), which the cluster never stores. Hidden from `Debug`,

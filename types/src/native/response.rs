@@ -2,7 +2,8 @@
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use super::batch::ItemResult;
-use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
+use crate::direct::{Chunk, Offer};
+use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, NodeId, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -54,6 +55,23 @@ pub enum ToClient {
     Withdrawn { handles: Vec<u64> },
     /// The results of the next items of a [batch](super::batch).
     ItemResults { id: u32, results: Vec<ItemResult> },
+    /// Offers direct reads. Precedes `Welcome`, and is sent only if the client's greeting allows it.
+    DirectReads(Offer),
+    /// The endpoints of a node's client listeners. Precedes the first `Assign` that names the node.
+    NodeEndpoints {
+        node: NodeId,
+        endpoints: Vec<String>,
+    },
+    /// Asks for grants ([`super::ToGateway::Grants`]) for chunks of a direct read. From the first
+    /// such message on, the gateway does not use the request's own destination. If a chunk was
+    /// assigned before, its node has failed, and the client must revoke that node's grant.
+    Assign { id: u32, chunks: Vec<Chunk> },
+    /// The adjacent chunks from `offset` on have been written, and have these digests.
+    Delivered {
+        id: u32,
+        offset: u64,
+        digests: Vec<[u8; 32]>,
+    },
 }
 
 impl Wire for ToClient {
@@ -97,7 +115,8 @@ pub enum Response {
         object: ObjectInfo,
         /// The half-open range of the object's bytes that was written to the client's memory.
         range: (u64, u64),
-        /// BLAKE3 of those bytes, or their CRC for [`super::Operation::GetCrc64`].
+        /// BLAKE3 of those bytes, or their CRC for [`super::Operation::GetCrc64`]. Zero after
+        /// a direct read, whose chunks have their own digests.
         digest: [u8; 32],
     },
     /// Response to a conditional GET or HEAD when the client's copy is current.

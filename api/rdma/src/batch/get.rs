@@ -6,9 +6,9 @@ use crate::digest::Digester;
 use crate::encryption::with_customer_key_conditions;
 use crate::follow_up::FollowUp;
 use crate::objects::{
-    ClientMemoryWriter, access_request_for_operation, build_read_request, object_info, object_key,
-    reported_part_count,
+    access_request_for_operation, build_read_request, object_info, object_key, reported_part_count,
 };
+use crate::writer::ClientMemoryWriter;
 use tenfour_ops::batch::{self, BatchRead, OpenResult};
 use tenfour_ops::reading::ObjectMetadata;
 use tenfour_ops::rejection::Rejection;

@@ -8,7 +8,7 @@ mod put;
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
-use crate::objects::connection_lost_error;
+use crate::writer::connection_lost_error;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::SourceError;

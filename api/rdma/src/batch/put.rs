@@ -6,7 +6,7 @@ use crate::body::GRANT_TTL;
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
 use crate::memory::MemoryPermit;
-use crate::objects::connection_lost_error;
+use crate::writer::connection_lost_error;
 use futures::future::join_all;
 use tenfour_ops::rejection::{Rejection, Retry, slow_down};
 use tenfour_ops::requester::AccessRequest;

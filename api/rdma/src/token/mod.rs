@@ -21,6 +21,7 @@
 //! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer
 //! that cannot be served is rejected, never treated as an empty body.
 
+mod direct;
 mod incoming;
 mod memory;
 mod negotiated;
@@ -35,6 +36,7 @@ pub use outgoing::DeliverError;
 
 use crate::memory::{ClientAllocator, user_share_units};
 use crate::users::{ConnectedUsers, UserConnection};
+use direct::{PortWindows, read_to_dc_target};
 use incoming::PullTransfer;
 use memory::Route;
 use parking_lot::Mutex;
@@ -43,6 +45,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_ops::counters::RdmaTokenCounters;
+use tenfour_ops::direct::ClientRoute;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
@@ -50,6 +53,7 @@ use tenfour_rdma::{
     QueuePairAddress, Tunables,
 };
 use tenfour_types::Scaled;
+use tenfour_types::direct::DcMemory;
 use tenfour_types::native::Retry;
 use tenfour_types::rdma_token::control::{Connect, Connected};
 use tenfour_types::rdma_token::headers::REPLY;
@@ -183,6 +187,7 @@ pub struct TokenService {
     sessions: Arc<Sessions>,
     /// Set once the device has been opened.
     pool: Mutex<Option<Pool>>,
+    port_windows: PortWindows,
 }
 
 enum DeviceState {
@@ -207,6 +212,7 @@ impl TokenService {
             device_state: tokio::sync::Mutex::new(DeviceState::Closed),
             sessions,
             pool: Mutex::default(),
+            port_windows: PortWindows::default(),
         }
     }
 
@@ -416,13 +422,15 @@ impl TokenService {
     }
 
     /// Writes `body`, which is `body_len` bytes long, into the client's memory. If the descriptor
-    /// is not supported, nothing is consumed from `body`.
+    /// is not supported, nothing is consumed from `body`. Nodes write to a DC target themselves if
+    /// they can, with at most `window_bytes` in flight.
     pub async fn write_to_client(
         &self,
         owner: &str,
         memory: &TokenMemory,
         body: &mut dyn BodyStream,
         body_len: u64,
+        window_bytes: u32,
     ) -> Result<(), DeliverError> {
         let connection = self.get_or_open_connection(owner, memory).await?;
         if body_len > memory.bytes {
@@ -431,6 +439,27 @@ impl TokenService {
                 memory.bytes
             );
             return Err(TransferError::Invalid(message).into());
+        }
+        if let Route::DcTarget { number, gid, lid } = memory.route
+            && memory.remote.offset_by(body_len).is_some()
+            && body.start_direct(ClientRoute::DcTarget).await
+        {
+            let dc_memory = DcMemory {
+                target_number: number,
+                access_key: self.config.dc_key,
+                gid,
+                lid,
+                address: memory.remote.address,
+                remote_key: memory.remote.key,
+            };
+            let (queue_pair, allocator) = (connection.queue_pair(), connection.allocator());
+            let write_range = |mut data: Box<dyn BodyStream>, offset, bytes| async move {
+                let destination = memory.remote.offset_by(offset).unwrap_or(memory.remote);
+                let route = (queue_pair, destination);
+                outgoing::write_to_client(&mut *data, bytes, route, allocator, None).await
+            };
+            let window = self.port_windows.get(&dc_memory, window_bytes);
+            return Box::pin(read_to_dc_target(body, dc_memory, &window, write_range)).await;
         }
         outgoing::write_to_client(
             body,

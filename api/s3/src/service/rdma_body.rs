@@ -274,9 +274,10 @@ impl Operations {
         (headers, is_partial, bytes, shard_transports): (&mut HeaderMap, bool, u64, Transports),
     ) -> S3Result<Option<String>> {
         let access_key = requester(request)?.access_key;
+        let window_bytes = self.backend.direct_read_settings().window_bytes;
         match self
             .token_service
-            .write_to_client(&access_key, memory, body, bytes)
+            .write_to_client(&access_key, memory, body, bytes, window_bytes)
             .await
         {
             Ok(()) => {}

@@ -87,7 +87,7 @@ class Read:
     transport: str
     """What carried it to the gateway: ``verbs``, ``shm``, ``tcp`` or ``http``."""
     fabric: str
-    """What carried it between gateway and nodes, as far as the gateway tells."""
+    """What carried it between gateway and nodes, as far as the gateway tells; ``direct`` if the nodes wrote to this client."""
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ use super::{Event, Link, Reply, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_rdma::{Buffer, Frozen, OperationError, Remote};
+use tenfour_rdma::{Buffer, Frozen, Grant, OperationError, Remote};
 use tenfour_types::Scaled;
 use tenfour_types::native::{Request, ToGateway};
 use tokio::sync::mpsc;
@@ -46,9 +46,16 @@ impl Call {
 
     /// Sends the request.
     pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), Failure> {
-        let message = self.build_message(request);
+        self.send_message(&self.build_message(request)).await
+    }
+
+    /// Like `send`, for a message that already holds the request.
+    pub(in crate::native) async fn send_message(
+        &mut self,
+        message: &ToGateway,
+    ) -> Result<(), Failure> {
         self.link
-            .send(&message)
+            .send(message)
             .await
             .map_err(|error| self.to_send_failure(error))?;
         self.is_sent = true;
@@ -84,6 +91,13 @@ impl Call {
                 }
             },
         }
+    }
+
+    /// Takes the write grant out of a pending request, once the gateway has said that it will not
+    /// use it.
+    pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
+        let mut state = self.link.core.state();
+        state.pending.get_mut(&self.id)?.grants.write_grant.take()
     }
 
     /// Sends a follow-up message for the request.

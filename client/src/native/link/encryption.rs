@@ -11,7 +11,9 @@ use tenfour_types::native::{CustomerKey, Greeting};
 
 /// Builds the client's greeting, which says whether the client allows encryption.
 pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
-    Greeting::new(nonce).with_encryption(config.encryption != WireEncryption::Never)
+    Greeting::new(nonce)
+        .with_direct_reads()
+        .with_encryption(config.encryption != WireEncryption::Never)
 }
 
 /// Returns the connection's properties that both sides include in their login proofs. Fails if it

@@ -19,6 +19,7 @@ pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
     }
     core.state().is_dead = true;
     core.state().loaded_copies.clear();
+    core.nodes.iter().for_each(|nodes| nodes.close());
     core.connection.close().await;
     let pending_requests = std::mem::take(&mut core.state().pending);
     for (_, PendingRequest { events, grants, .. }) in pending_requests {
@@ -41,7 +42,9 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
             Err(error) => return error,
         };
         match message {
-            ToClient::Welcome(_) => return Error::Untrusted("it sent a second welcome message"),
+            ToClient::Welcome(_) | ToClient::DirectReads(_) => {
+                return Error::Untrusted("it sent a second welcome message");
+            }
             ToClient::Closing(rejection) => return Error::Refused(rejection),
             ToClient::WriteHere { id, chunk, remote } => {
                 dispatch(core, id, Event::ChunkDestination(chunk, remote));
@@ -57,6 +60,17 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
             ToClient::ItemResults { id, results } => {
                 dispatch(core, id, Event::ItemResults(results));
             }
+            ToClient::NodeEndpoints { node, endpoints } => {
+                if let Some(nodes) = &core.nodes {
+                    nodes.set_endpoints(node, endpoints);
+                }
+            }
+            ToClient::Assign { id, chunks } => dispatch(core, id, Event::Assigned(chunks)),
+            ToClient::Delivered {
+                id,
+                offset,
+                digests,
+            } => dispatch(core, id, Event::Delivered(offset, digests)),
             ToClient::Reply {
                 id,
                 slot,

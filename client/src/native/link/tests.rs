@@ -75,6 +75,7 @@ impl Fixture {
             welcome,
             None,
             DigestKind::Blake3,
+            None,
         );
         if config.endpoints.is_empty() {
             config.endpoints = vec![endpoint];

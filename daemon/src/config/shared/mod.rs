@@ -407,11 +407,25 @@ impl SharedConfig {
                     .iter()
                     .for_each(|rack| set_default("rack", Value::String(rack.clone())));
                 expand_disks(&mut config, host.id)?;
+                expand_client_ports(&mut config, host);
             }
             _ => set_default("listen", Value::String(host.endpoint(GATEWAY_PORT))),
         }
         config.insert("cluster".to_owned(), Value::Table(self.cluster_table()));
         Ok(config)
+    }
+}
+
+/// Replaces each `:PORT` in a node's `client_listen` by that port at the host's address.
+fn expand_client_ports(config: &mut Table, host: &Host) {
+    let addresses = config
+        .get_mut("client_listen")
+        .and_then(Value::as_array_mut);
+    for address in addresses.into_iter().flatten() {
+        let port = address.as_str().and_then(|text| text.strip_prefix(':'));
+        if let Some(Ok(port)) = port.map(str::parse) {
+            *address = Value::String(host.endpoint(port));
+        }
     }
 }
 
@@ -641,6 +655,16 @@ gateway = { region = "us-1" }
         Ok(shared_config
             .process_config(shared_config.find_host(host_name)?, T::ROLE)?
             .try_into()?)
+    }
+
+    #[test]
+    fn client_port_without_an_address_gets_the_hosts_address() {
+        let shared_config = SharedConfig::from_table(FILE.parse().unwrap()).unwrap();
+        let host = shared_config.find_host("storage-2").unwrap();
+        let mut config = r#"client_listen = [":9203", "/run/node.s3"]"#.parse().unwrap();
+        expand_client_ports(&mut config, host);
+        let expected_addresses = vec![host.endpoint(9203), "/run/node.s3".to_owned()];
+        assert_eq!(config["client_listen"], Value::from(expected_addresses));
     }
 
     #[test]

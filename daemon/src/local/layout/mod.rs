@@ -60,6 +60,8 @@ pub struct ClusterOptions {
     /// RDMA address of the first gateway, if RDMA is enabled. The other gateways use the ports that
     /// follow.
     pub rdma_address: Option<SocketAddr>,
+    /// Whether the nodes listen for RDMA clients, and write large reads straight to them.
+    pub direct_reads: bool,
     /// Certificate and key for serving S3 over TLS.
     pub tls: Option<TlsFiles>,
     /// Number of nodes in a new cluster; 14 if `None`.
@@ -275,7 +277,7 @@ impl Layout {
         {
             self.write_config(
                 &node_name(*node_id),
-                &self.build_node_config(*node_id, listen_endpoints),
+                &self.build_node_config(*node_id, listen_endpoints, socket_directory),
             )?;
         }
         Ok(())
@@ -362,7 +364,28 @@ impl Layout {
         Ok(endpoints)
     }
 
-    fn build_node_config(&self, node_id: u32, listen_endpoints: Vec<String>) -> NodeFile {
+    /// Returns a node's client listeners: a socket, and a free port at its own address.
+    fn client_endpoints(&self, node_id: u32, socket_directory: &Path) -> Vec<String> {
+        let hosts = assign_hosts_round_robin(&self.options.fabric.node_addresses, node_id as usize);
+        let addresses = hosts
+            .last()
+            .map(|host| SocketAddr::new(*host, 0).to_string());
+        let socket = socket_directory
+            .join(node_name(node_id))
+            .with_extension("s3");
+        addresses
+            .into_iter()
+            .chain([socket.display().to_string()])
+            .collect()
+    }
+
+    fn build_node_config(
+        &self,
+        node_id: u32,
+        listen_endpoints: Vec<String>,
+        socket_directory: &Path,
+    ) -> NodeFile {
+        let direct_reads = self.options.direct_reads;
         NodeFile {
             cluster: self.cluster_section(),
             id: node_id,
@@ -378,6 +401,13 @@ impl Layout {
             }],
             // Use less than the default, because all nodes share this machine's memory.
             staging: ByteSize::mib(96),
+            client_listen: if direct_reads {
+                self.client_endpoints(node_id, socket_directory)
+            } else {
+                Vec::new()
+            },
+            client_memory: direct_reads.then(|| ByteSize::mib(128)),
+            client_token_memory: ByteSize::default(),
             segment: self.options.segment,
             repair_memory: defaults::repair_memory(),
             repair_bandwidth: defaults::repair_bandwidth(),
@@ -417,6 +447,8 @@ impl Layout {
             handles_per_user: None,
             pinned_per_user: None,
             one_sided_memory: None,
+            direct_read_min: None,
+            direct_read_window: None,
             connections_max: defaults::connections(),
             region: self.plan.region.clone(),
             domain: self.options.domain.clone(),

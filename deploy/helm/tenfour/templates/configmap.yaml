@@ -18,7 +18,11 @@ data:
     {{- include "tenfour.options" (list $meta .Values.meta.options) }}
 
     [node]
-    {{- include "tenfour.options" (list dict .Values.node.options) }}
+    {{- $node := dict }}
+    {{- if .Values.node.directReads }}
+    {{- $_ := set $node "client_listen" (list ":9203") }}
+    {{- end }}
+    {{- include "tenfour.options" (list $node .Values.node.options) }}
 
     [gateway]
     {{- $gateway := dict "listen" "0.0.0.0:9000" "master_key_file" "/etc/tenfour/master.key" }}

@@ -12,6 +12,9 @@ spec:
   selector: {{- include "tenfour.selector" $which | nindent 4 }}
   ports:
     - {name: shards, port: 9201}
+    {{- if .Values.node.directReads }}
+    - {name: clients, port: 9203}
+    {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -52,6 +55,9 @@ spec:
           ports:
             - {name: shards, containerPort: 9201}
             - {name: ready, containerPort: 9202}
+            {{- if .Values.node.directReads }}
+            - {name: clients, containerPort: 9203}
+            {{- end }}
           # Ready when it serves its disks and has fetched the shards that it missed. That may take hours, so there is no liveness probe.
           readinessProbe:
             httpGet: {path: /-/ready, port: ready, scheme: HTTP}

@@ -45,7 +45,7 @@ pub struct Cluster {
     peers: Vec<SocketAddr>,
     metadata: Metadata,
     metadata_servers: Vec<MetadataServer>,
-    listens_on_tcp: bool,
+    configure_node: fn(&mut NodeConfig),
     pub nodes: BTreeMap<u32, Node>,
     pub disks: BTreeMap<u32, FaultyDisk>,
 }
@@ -53,22 +53,30 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster whose nodes are reached over shared memory.
     pub async fn start(node_count: u32, replica_count: u64) -> Self {
-        Self::start_with_options(node_count, replica_count, 1, false, |_, endpoints| {
-            endpoints
-        })
+        Self::start_with_options(
+            node_count,
+            replica_count,
+            1,
+            |_| {},
+            |_, endpoints| endpoints,
+        )
         .await
     }
 
     /// Starts nodes with two disks each: node 7 has disks 7 and 107.
     pub async fn start_with_two_disks_each(node_count: u32) -> Self {
-        Self::start_with_options(node_count, 1, 2, false, |_, endpoints| endpoints).await
+        Self::start_with_options(node_count, 1, 2, |_| {}, |_, endpoints| endpoints).await
     }
 
     /// Starts nodes with several disks each: node 7 has disks 7, 107, 207 and so on.
     pub async fn start_with_disks_each(node_count: u32, disks_per_node: usize) -> Self {
-        Self::start_with_options(node_count, 1, disks_per_node, false, |_, endpoints| {
-            endpoints
-        })
+        Self::start_with_options(
+            node_count,
+            1,
+            disks_per_node,
+            |_| {},
+            |_, endpoints| endpoints,
+        )
         .await
     }
 
@@ -98,14 +106,23 @@ impl Cluster {
         node_count: u32,
         alter_endpoints: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
-        Self::start_with_options(node_count, 1, 1, true, alter_endpoints).await
+        let listen_on_tcp = |config: &mut NodeConfig| {
+            let endpoint = Endpoint::Tcp("127.0.0.1:0".parse().unwrap());
+            config.fabric.push(endpoint.into());
+        };
+        Self::start_with_options(node_count, 1, 1, listen_on_tcp, alter_endpoints).await
+    }
+
+    /// Starts a cluster whose nodes' configurations are changed by `configure_node`.
+    pub async fn start_configured(node_count: u32, configure_node: fn(&mut NodeConfig)) -> Self {
+        Self::start_with_options(node_count, 1, 1, configure_node, |_, endpoints| endpoints).await
     }
 
     async fn start_with_options(
         node_count: u32,
         replica_count: u64,
         disks_per_node: usize,
-        listens_on_tcp: bool,
+        configure_node: fn(&mut NodeConfig),
         alter_endpoints: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -148,7 +165,7 @@ impl Cluster {
             peers,
             metadata,
             metadata_servers: servers,
-            listens_on_tcp,
+            configure_node,
             nodes: BTreeMap::new(),
             disks: BTreeMap::new(),
         };
@@ -224,11 +241,6 @@ impl Cluster {
     pub async fn start_node(&mut self, node_id: u32) {
         let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(node_id));
         config.fabric = vec![Endpoint::Shm(self.socket_path(node_id)).into()];
-        if self.listens_on_tcp {
-            config
-                .fabric
-                .push(Endpoint::Tcp("127.0.0.1:0".parse().unwrap()).into());
-        }
         let disk_config = |id| DiskConfig {
             id,
             dir: self.dir.path().to_owned(),
@@ -238,6 +250,7 @@ impl Cluster {
         config.disks = self.disk_ids_of(node_id).map(disk_config).collect();
         config.staging_bytes = 48 << 20;
         config.segment_bytes = 8 << 20;
+        (self.configure_node)(&mut config);
         let disks = self.disks.clone();
         let node = Node::start_with_disks(config, move |disk| Ok(disks[&disk.id.0].clone()))
             .await

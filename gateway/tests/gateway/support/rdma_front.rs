@@ -119,7 +119,7 @@ pub fn scale_timeouts() {
 }
 
 /// Returns an endpoint on the virtual machine's RDMA device, if there is one.
-fn rdma_device_endpoint() -> Option<Endpoint> {
+pub fn rdma_device_endpoint() -> Option<Endpoint> {
     let addresses = std::env::var("RXE_IPS").ok()?;
     Provider::Verbs.check_available().ok()?;
     Some(

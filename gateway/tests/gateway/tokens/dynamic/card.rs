@@ -223,6 +223,72 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
     wait_until_idle(server).await;
 }
 
+/// Direct reads, with a real cluster whose nodes write to the client's DC target.
+mod direct {
+    use super::*;
+    use crate::support::front::bind_http;
+    use crate::support::harness::{Cluster, put};
+    use std::sync::atomic::AtomicU64;
+    use tenfour_node::disk::Faults;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the mock card, which other tests start"]
+    async fn nodes_write_only_if_they_were_ready_in_time() {
+        const READ_DELAY: Duration = Duration::from_secs(3);
+        let cluster =
+            Cluster::start_configured(3, |config| config.client_dc_bytes = 32 << 20).await;
+        let mut gateway_config = cluster.gateway_config();
+        gateway_config.min_hedge_delay = Duration::from_millis(250);
+        gateway_config.max_hedge_delay = Duration::from_millis(500);
+        let gateway = cluster.gateway_with(gateway_config).await;
+        let config = HttpConfig {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            rdma_tokens: TokenConfig {
+                memory_bytes: GATEWAY_POOL_BYTES,
+                ..TokenConfig::default()
+            },
+            ..HttpConfig::default()
+        };
+        let server = bind_http(gateway.clone(), config).await.unwrap();
+        let address = server.local_addr();
+        tokio::spawn(server.run(std::future::pending()));
+        let content = pattern(1, (5 << 20) + 999);
+        put(&gateway, "object", content.clone()).await.unwrap();
+        let client = Client::with_memory(&vec![0; content.len() + 5]);
+        let read_and_compare = async || {
+            let request = TestRequest::new("GET", "/bucket/object", ("root", "secret"));
+            let response = request
+                .header(TOKEN_HEADER, &client.token)
+                .send(address)
+                .await;
+            assert_served_over_rdma(&response, "200", content.len());
+            assert!(client.memory() == [&content[..], &[0; 5]].concat());
+        };
+        let clear_memory = || {
+            let file = std::fs::File::options()
+                .write(true)
+                .open(client.memory.path());
+            file.unwrap().write_all(&vec![0; content.len()]).unwrap();
+        };
+        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as usize;
+
+        read_and_compare().await;
+        assert_eq!(count(&gateway.counters().direct_bytes), content.len());
+
+        clear_memory();
+        cluster.disks[&0].set_faults(Faults {
+            read_delay: READ_DELAY,
+            ..Faults::default()
+        });
+        read_and_compare().await;
+        clear_memory();
+        assert!(count(&gateway.counters().direct_failures) > 0);
+        tokio::time::sleep(READ_DELAY).await;
+        assert!(client.memory().iter().all(|byte| *byte == 0));
+        client.stop();
+    }
+}
+
 mod ethernet {
     use super::*;
 

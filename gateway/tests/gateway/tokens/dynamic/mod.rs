@@ -79,6 +79,11 @@ fn dc_transfers_work_on_ethernet() {
 }
 
 #[test]
+fn nodes_write_to_dc_targets() {
+    run_with_mock_card("ethernet", "direct");
+}
+
+#[test]
 fn dc_transfers_work_on_infiniband() {
     run_with_mock_card("infiniband", "infiniband");
 }

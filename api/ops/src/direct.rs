@@ -1,0 +1,76 @@
+//! The interface between a front end and the data path for direct reads, in which nodes write an
+//! object's bytes into the client's memory ([`tenfour_types::direct`]).
+//!
+//! The data path knows which node holds each chunk, and orders the deliveries. The front end knows
+//! the client: it obtains a destination for each chunk, and itself sends the chunks that no node
+//! has delivered. They meet at [`DirectStripe`](crate::transfer::DirectStripe).
+
+use tenfour_rdma::Provider;
+use tenfour_types::direct::ClientAccess;
+
+/// Default for [`DirectReadSettings::min_bytes`].
+pub const MIN_BYTES_DEFAULT: u64 = 1 << 20;
+/// Default for [`DirectReadSettings::window_bytes`]: three full stripes.
+pub const WINDOW_BYTES_DEFAULT: u32 = 32 << 20;
+
+/// A gateway's limits for direct reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DirectReadSettings {
+    /// Shorter ranges pass through the gateway.
+    pub min_bytes: u64,
+    /// Maximum bytes that nodes have been ordered to send to one client, and have not delivered
+    /// yet. This bounds incast at the client's port. Zero disables direct reads.
+    pub window_bytes: u32,
+}
+
+impl DirectReadSettings {
+    pub const DISABLED: Self = Self {
+        min_bytes: u64::MAX,
+        window_bytes: 0,
+    };
+
+    pub fn is_enabled(&self) -> bool {
+        self.window_bytes > 0
+    }
+}
+
+impl Default for DirectReadSettings {
+    fn default() -> Self {
+        Self {
+            min_bytes: MIN_BYTES_DEFAULT,
+            window_bytes: WINDOW_BYTES_DEFAULT,
+        }
+    }
+}
+
+/// How nodes would reach a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClientRoute {
+    /// The client connects to their listeners of this provider.
+    Listener(Provider),
+    /// They write to the client's dynamically connected (DC) target.
+    DcTarget,
+}
+
+impl ClientRoute {
+    pub fn is_served_by(self, access: &ClientAccess) -> bool {
+        match self {
+            Self::Listener(_) => self.endpoints(access).next().is_some(),
+            Self::DcTarget => access.serves_dc_targets,
+        }
+    }
+
+    /// Returns the node's endpoints that a client on this route may connect to.
+    pub fn endpoints(self, access: &ClientAccess) -> impl Iterator<Item = &String> {
+        let prefix = match self {
+            Self::Listener(Provider::Shm) => Some("shm"),
+            Self::Listener(Provider::Tcp) => Some("tcp"),
+            Self::Listener(Provider::Verbs) => Some("verbs"),
+            Self::DcTarget => None,
+        };
+        access
+            .endpoints
+            .iter()
+            .filter(move |endpoint| prefix.is_some_and(|prefix| endpoint.starts_with(prefix)))
+    }
+}

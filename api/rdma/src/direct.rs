@@ -1,0 +1,135 @@
+//! What direct reads (`tenfour_ops::direct`) need in every protocol: a client's window, which limits
+//! the bytes in flight to it, and the loop over a read's stripes. `send` uses them for the native
+//! protocol, and `token` for HTTP requests with a DC descriptor.
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::collections::HashMap;
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_ops::direct::ClientRoute;
+use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
+use tenfour_ops::{Backend, now_ms};
+use tenfour_rdma::Connection;
+use tenfour_types::NodeId;
+use tenfour_types::direct::{Chunk, ClientAccess, Offer};
+use tenfour_types::native::SESSION_MS_MAX;
+use tokio::sync::{Mutex, Semaphore};
+
+/// How long a ticket outlives its session, in case the nodes' clocks are ahead.
+const CLOCK_SKEW_MAX: Duration = Duration::from_hours(1);
+
+/// The state of a native session to which direct reads were offered.
+pub(crate) struct DirectSession {
+    pub(crate) offer: Offer,
+    pub(crate) route: ClientRoute,
+    pub(crate) window: Semaphore,
+    /// The endpoints that the client has been told, by node.
+    pub(crate) announced_nodes: Mutex<HashMap<NodeId, Arc<ClientAccess>>>,
+}
+
+impl DirectSession {
+    /// Returns `None` if direct reads are disabled, or if the connection is encrypted.
+    pub(crate) fn new(backend: &dyn Backend, connection: &Connection) -> Option<Self> {
+        let settings = backend.direct_read_settings();
+        if !settings.is_enabled() || connection.is_encrypted() {
+            return None;
+        }
+        let expires_s = (now_ms() + SESSION_MS_MAX) / 1000 + CLOCK_SKEW_MAX.as_secs();
+        Some(Self {
+            offer: Offer {
+                ticket: backend.issue_ticket(rand::random(), expires_s)?,
+                min_bytes: settings.min_bytes,
+            },
+            // The session's digest algorithm and lack of encryption were chosen for its provider.
+            route: ClientRoute::Listener(connection.provider()),
+            window: Semaphore::new(settings.window_bytes as usize),
+            announced_nodes: Mutex::default(),
+        })
+    }
+}
+
+/// Runs `transfer` for each stripe of a direct read, concurrently as far as the client's `window`
+/// allows. The window has one permit per byte.
+///
+/// After a failure, waits for the transfers in progress, because their nodes may still be writing.
+pub(crate) async fn for_each_stripe<E, F>(
+    body: &mut dyn BodyStream,
+    window: &Semaphore,
+    transfer: impl Fn(Box<dyn DirectStripe>) -> F,
+) -> Result<(), E>
+where
+    E: From<ReadError>,
+    F: Future<Output = Result<(), E>>,
+{
+    let (mut transfers, mut result) = (FuturesUnordered::new(), Ok(()));
+    while result.is_ok() {
+        let mut admission = pin!(async {
+            let Some(stripe) = body.next_direct().await? else {
+                return Ok(None);
+            };
+            let bytes = stripe.chunks().iter().map(|chunk| chunk.bytes).sum();
+            let permit = window.acquire_many(bytes).await;
+            Ok::<_, ReadError>(Some((stripe, permit)))
+        });
+        let admitted = loop {
+            tokio::select! {
+                biased;
+                Some(outcome) = transfers.next() => result = result.and(outcome),
+                admitted = &mut admission => break admitted,
+            }
+        };
+        match admitted {
+            Ok(Some((stripe, permit))) if result.is_ok() => {
+                let stripe_transfer = transfer(stripe);
+                transfers.push(async move {
+                    let _permit = permit;
+                    stripe_transfer.await
+                });
+            }
+            Ok(_) => break,
+            Err(error) => result = result.and(Err(error.into())),
+        }
+    }
+    while let Some(outcome) = transfers.next().await {
+        result = result.and(outcome);
+    }
+    result
+}
+
+/// Returns the runs of adjacent chunks that have no digest, as ranges of their indexes.
+pub(crate) fn missing_runs(digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
+    let (mut runs, mut start) = (Vec::new(), 0);
+    for run in digests.chunk_by(|left, right| left.is_some() == right.is_some()) {
+        if run[0].is_none() {
+            runs.push(start..start + run.len());
+        }
+        start += run.len();
+    }
+    runs
+}
+
+/// Returns the bytes that adjacent chunks cover.
+pub(crate) fn byte_range(chunks: &[Chunk]) -> Range<u64> {
+    let start = chunks.first().map_or(0, |chunk| chunk.offset);
+    start
+        ..start
+            + chunks
+                .iter()
+                .map(|chunk| u64::from(chunk.bytes))
+                .sum::<u64>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adjacent_missing_chunks_form_one_run() {
+        let digest = Some([0; 32]);
+        assert_eq!(missing_runs(&[None, digest, None, None]), [0..1, 2..4]);
+        assert!(missing_runs(&[digest, digest]).is_empty());
+    }
+}

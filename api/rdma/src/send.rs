@@ -1,0 +1,266 @@
+//! Sends the data of a native read: through the gateway, or by a direct read.
+//!
+//! For each stripe of a direct read, the gateway assigns the chunks to their
+//! nodes, the client grants each node its chunks, and the gateway orders the deliveries. Chunks
+//! that do not arrive are assigned again, to the gateway itself.
+//!
+//! Invariant: a chunk is reported as delivered only after its WRITE has been executed, or has been
+//! posted on the same connection as the report.
+
+use crate::context::{FinalWrite, RequestState, SessionContext};
+use crate::digest::Digester;
+use crate::direct::{DirectSession, byte_range, for_each_stripe, missing_runs};
+use crate::follow_up::FollowUp;
+use crate::writer::{ClientMemoryWriter, connection_lost_error};
+use bytes::Bytes;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tenfour_erasure::crc64_combine;
+use tenfour_ops::rejection::Rejection;
+use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
+use tenfour_ops::transport::Transports;
+use tenfour_rdma::Remote;
+use tenfour_types::Scaled;
+use tenfour_types::direct::{Chunk, ChunkGrant, Destination, DigestKind, NODE_ENDPOINTS_MAX};
+use tenfour_types::native::{ToClient, crc64_of_digest};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::timeout;
+
+impl SessionContext {
+    /// Sends `body`, which is `range_bytes` long, to the client. Returns the digest and the last
+    /// WRITE for the response.
+    pub(crate) async fn send_body(
+        &self,
+        body: &mut dyn BodyStream,
+        (destination, range_bytes): (Option<Remote>, u64),
+        digester: Digester,
+        state: &mut RequestState,
+    ) -> Result<([u8; 32], FinalWrite), Rejection> {
+        if self
+            .read_directly(body, range_bytes, &digester, state)
+            .await?
+        {
+            return Ok(([0; 32], None));
+        }
+        let mut writer = ClientMemoryWriter::new(self, destination, range_bytes, digester);
+        while writer.remaining() > 0 {
+            writer.push(&next_data(body).await?).await?;
+        }
+        Ok(writer.finish())
+    }
+
+    /// Returns false, and leaves the body untouched, if the request or the data does not allow a
+    /// direct read.
+    async fn read_directly(
+        &self,
+        body: &mut dyn BodyStream,
+        range_bytes: u64,
+        digester: &Digester,
+        state: &mut RequestState,
+    ) -> Result<bool, Rejection> {
+        let (Some(session), Some(follow_ups)) = (&self.direct, &mut state.follow_ups) else {
+            return Ok(false);
+        };
+        if !body.start_direct(session.route).await {
+            return Ok(false);
+        }
+        let read = DirectRead {
+            context: self,
+            session,
+            request_id: state.id,
+            follow_ups: Mutex::new(follow_ups),
+            digest_kind: match digester {
+                Digester::Blake3(_) => DigestKind::Blake3,
+                Digester::Crc64(_) | Digester::StoredCrc64(_) => DigestKind::Crc64,
+            },
+            range_bytes,
+            range_crc: AtomicU64::new(0),
+            has_node_delivered: AtomicBool::new(false),
+        };
+        let transfer = |stripe| read.transfer(stripe);
+        Box::pin(for_each_stripe(body, &session.window, transfer)).await?;
+        if read.has_node_delivered.load(Ordering::Relaxed) {
+            state.transports = Transports::direct();
+        }
+        match digester {
+            Digester::StoredCrc64(crc) if *crc != read.range_crc.load(Ordering::Relaxed) => {
+                let message = "the object's data does not match its stored checksum";
+                Err(ReadError::Unavailable(message.to_owned()).into())
+            }
+            _ => Ok(true),
+        }
+    }
+}
+
+/// One request's direct read.
+struct DirectRead<'a> {
+    context: &'a SessionContext,
+    session: &'a DirectSession,
+    request_id: u32,
+    /// Locked from an `Assign` until its response, so that the two need no id.
+    follow_ups: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
+    digest_kind: DigestKind,
+    range_bytes: u64,
+    /// The CRC of the whole range, once all chunks are delivered with CRC digests.
+    range_crc: AtomicU64,
+    has_node_delivered: AtomicBool,
+}
+
+impl DirectRead<'_> {
+    async fn transfer(&self, stripe: Box<dyn DirectStripe>) -> Result<(), Rejection> {
+        let chunks = stripe.chunks();
+        self.announce_nodes(&*stripe).await?;
+        let mut grants = self.assign(chunks.to_vec()).await?;
+        let to_destination = |grant: &ChunkGrant| match *grant {
+            ChunkGrant::Gateway(_) => None,
+            ChunkGrant::Node { connection, remote } => Some(Destination::Connection {
+                session: self.session.offer.ticket.session,
+                connection,
+                remote,
+            }),
+        };
+        let destinations: Vec<_> = grants.iter().map(to_destination).collect();
+        let mut digests = stripe.deliver(&destinations, self.digest_kind).await;
+        if digests.iter().any(Option::is_some) {
+            self.has_node_delivered.store(true, Ordering::Relaxed);
+        }
+
+        let failed_indexes: Vec<usize> = (0..chunks.len())
+            .filter(|index| destinations[*index].is_some() && digests[*index].is_none())
+            .collect();
+        if !failed_indexes.is_empty() {
+            let failed_chunks = failed_indexes.iter().map(|index| Chunk {
+                node: None,
+                ..chunks[*index]
+            });
+            let new_grants = self.assign(failed_chunks.collect()).await?;
+            for (index, grant) in failed_indexes.into_iter().zip(new_grants) {
+                grants[index] = grant;
+            }
+        }
+        for run in missing_runs(&digests) {
+            let mut source = stripe.read(byte_range(&chunks[run.clone()]));
+            let mut unsent_data = Bytes::new();
+            for index in run {
+                let ChunkGrant::Gateway(destination) = grants[index] else {
+                    return Err(mismatched_grants_error());
+                };
+                let write = self.write_chunk(&mut *source, &mut unsent_data, destination);
+                digests[index] = Some(write.await?);
+            }
+        }
+
+        let digests: Vec<[u8; 32]> = digests.into_iter().flatten().collect();
+        self.add_to_range_crc(chunks, &digests);
+        self.send(&ToClient::Delivered {
+            id: self.request_id,
+            offset: byte_range(chunks).start,
+            digests,
+        })
+        .await
+    }
+
+    /// Tells the client the endpoints of the stripe's nodes, unless it knows them.
+    async fn announce_nodes(&self, stripe: &dyn DirectStripe) -> Result<(), Rejection> {
+        let mut announced_nodes = self.session.announced_nodes.lock().await;
+        for (index, chunk) in stripe.chunks().iter().enumerate() {
+            if let Some((node, access)) = chunk.node.zip(stripe.client_access(index))
+                && announced_nodes.get(&node) != Some(access)
+            {
+                let endpoints = self.session.route.endpoints(access);
+                let endpoints = endpoints.take(NODE_ENDPOINTS_MAX).cloned().collect();
+                self.send(&ToClient::NodeEndpoints { node, endpoints })
+                    .await?;
+                announced_nodes.insert(node, access.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the client for one grant per chunk.
+    async fn assign(&self, chunks: Vec<Chunk>) -> Result<Vec<ChunkGrant>, Rejection> {
+        let lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
+        let mut follow_ups = self.follow_ups.lock().await;
+        let id = self.request_id;
+        self.send(&ToClient::Assign { id, chunks }).await?;
+        let idle_timeout = self.context.shared.idle_timeout.scaled();
+        let Ok(Some(FollowUp::Grants(grants))) = timeout(idle_timeout, follow_ups.recv()).await
+        else {
+            // A late response must not be taken for the response to the next `Assign`.
+            follow_ups.close();
+            let message = "The client did not grant access to its buffer in time.";
+            return Err(Rejection::new("RequestTimeout", message));
+        };
+        if grants.is_empty() {
+            let message = "The client cancelled the read.";
+            return Err(Rejection::new("RequestCancelled", message).with_status(499));
+        }
+        let granted_lengths = grants.iter().map(|grant| match grant {
+            ChunkGrant::Gateway(remote) | ChunkGrant::Node { remote, .. } => remote.bytes,
+        });
+        if !granted_lengths.eq(lengths) {
+            return Err(mismatched_grants_error());
+        }
+        Ok(grants)
+    }
+
+    /// Fills `destination` from `unsent_data` and then from `source`, and returns the digest.
+    async fn write_chunk(
+        &self,
+        source: &mut dyn BodyStream,
+        unsent_data: &mut Bytes,
+        destination: Remote,
+    ) -> Result<[u8; 32], Rejection> {
+        let digester = match self.digest_kind {
+            DigestKind::Blake3 => Digester::Blake3(Box::default()),
+            DigestKind::Crc64 => Digester::Crc64(0),
+        };
+        let bytes = u64::from(destination.bytes);
+        let mut writer = ClientMemoryWriter::new(self.context, Some(destination), bytes, digester);
+        while writer.remaining() > 0 {
+            if unsent_data.is_empty() {
+                *unsent_data = next_data(source).await?;
+            }
+            let data = unsent_data.split_to(unsent_data.len().min(writer.remaining() as usize));
+            writer.push(&data).await?;
+        }
+        let (digest, final_write) = writer.finish();
+        if let Some((data, destination, _permit)) = final_write {
+            let write = self
+                .context
+                .sender
+                .connection
+                .write(data, destination, None);
+            write.await.map_err(connection_lost_error)?;
+        }
+        Ok(digest)
+    }
+
+    /// A CRC is linear: each chunk contributes its own CRC, shifted past the bytes that follow it.
+    /// Stripes can therefore be added in any order.
+    fn add_to_range_crc(&self, chunks: &[Chunk], digests: &[[u8; 32]]) {
+        for (chunk, crc) in chunks.iter().zip(digests.iter().map_while(crc64_of_digest)) {
+            let following_bytes = self.range_bytes - chunk.offset - u64::from(chunk.bytes);
+            self.range_crc
+                .fetch_xor(crc64_combine(crc, 0, following_bytes), Ordering::Relaxed);
+        }
+    }
+
+    async fn send(&self, message: &ToClient) -> Result<(), Rejection> {
+        let send_result = self.context.sender.send(message).await;
+        send_result.map_err(connection_lost_error)
+    }
+}
+
+fn mismatched_grants_error() -> Rejection {
+    let message = "The client's grants do not match the chunks of the direct read.";
+    Rejection::new("InvalidRequest", message)
+}
+
+async fn next_data(body: &mut dyn BodyStream) -> Result<Bytes, ReadError> {
+    let data = body.next().await;
+    data.unwrap_or_else(|| {
+        Err(ReadError::Unavailable(
+            "the object's data ended before its expected size was reached".to_owned(),
+        ))
+    })
+}

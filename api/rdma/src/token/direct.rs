@@ -1,0 +1,63 @@
+//! Direct reads for HTTP requests whose descriptor names a dynamically connected (DC) target.
+
+use super::outgoing::DeliverError;
+use crate::direct::{byte_range, for_each_stripe, missing_runs};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use tenfour_ops::transfer::{BodyStream, DirectStripe};
+use tenfour_types::direct::{Chunk, DcMemory, Destination, DigestKind};
+use tokio::sync::Semaphore;
+
+/// The GID and LID of a client's port.
+type PortAddress = (Option<[u8; 16]>, u16);
+
+/// The windows of the client ports that have direct reads in progress. These clients have no
+/// session, so all requests for one port share a window.
+#[derive(Default)]
+pub(super) struct PortWindows(Mutex<HashMap<PortAddress, Weak<Semaphore>>>);
+
+impl PortWindows {
+    pub(super) fn get(&self, memory: &DcMemory, window_bytes: u32) -> Arc<Semaphore> {
+        let mut windows = self.0.lock();
+        let port = (memory.gid, memory.lid);
+        windows
+            .get(&port)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                let window = Arc::new(Semaphore::new(window_bytes as usize));
+                windows.retain(|_, window| window.strong_count() > 0);
+                windows.insert(port, Arc::downgrade(&window));
+                window
+            })
+    }
+}
+
+/// Has the nodes write a body to `memory`, which must be long enough. `write_range` writes the
+/// bytes that no node delivered, given their stream, offset and length.
+pub(super) async fn read_to_dc_target<F>(
+    body: &mut dyn BodyStream,
+    memory: DcMemory,
+    window: &Semaphore,
+    write_range: impl Fn(Box<dyn BodyStream>, u64, u64) -> F,
+) -> Result<(), DeliverError>
+where
+    F: Future<Output = Result<(), DeliverError>>,
+{
+    let write_range = &write_range;
+    let transfer = |stripe: Box<dyn DirectStripe>| async move {
+        let to_destination = |chunk: &Chunk| {
+            let address = memory.address.checked_add(chunk.offset)?;
+            Some(Destination::DcTarget(DcMemory { address, ..memory }))
+        };
+        let destinations: Vec<_> = stripe.chunks().iter().map(to_destination).collect();
+        let digests = stripe.deliver(&destinations, DigestKind::Crc64).await;
+        for run in missing_runs(&digests) {
+            let range = byte_range(&stripe.chunks()[run]);
+            let (offset, bytes) = (range.start, range.end - range.start);
+            write_range(stripe.read(range), offset, bytes).await?;
+        }
+        Ok::<(), DeliverError>(())
+    };
+    for_each_stripe(body, window, transfer).await
+}

@@ -1,0 +1,177 @@
+//! Writes object data from the gateway into a native client's memory.
+
+use crate::context::{FinalWrite, SessionContext};
+use crate::digest::Digester;
+use crate::memory::MemoryPermit;
+use std::collections::VecDeque;
+use tenfour_ops::OpError;
+use tenfour_ops::rejection::{Rejection, slow_down};
+use tenfour_ops::transfer::ReadError;
+use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
+use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
+
+/// Writes a GET's data into the client's memory. The data is copied once into the server's
+/// registered memory, and hashed there.
+pub(crate) struct ClientMemoryWriter<'a> {
+    context: &'a SessionContext,
+    destination: Option<Remote>,
+    total_bytes: u64,
+    /// Bytes copied into chunks, including the current one.
+    copied_bytes: u64,
+    chunk: Option<Chunk>,
+    /// Posted WRITEs, oldest first.
+    pending_writes: VecDeque<(Completion<()>, MemoryPermit)>,
+    pub(crate) digester: Digester,
+}
+
+struct Chunk {
+    buffer: Buffer,
+    permit: MemoryPermit,
+    filled_bytes: usize,
+    offset: u64,
+}
+
+impl<'a> ClientMemoryWriter<'a> {
+    pub(crate) fn new(
+        context: &'a SessionContext,
+        destination: Option<Remote>,
+        bytes: u64,
+        digester: Digester,
+    ) -> Self {
+        Self {
+            context,
+            destination,
+            total_bytes: bytes,
+            copied_bytes: 0,
+            chunk: None,
+            pending_writes: VecDeque::new(),
+            digester,
+        }
+    }
+
+    pub(crate) fn remaining(&self) -> u64 {
+        self.total_bytes - self.copied_bytes
+    }
+
+    pub(crate) async fn push(&mut self, mut data: &[u8]) -> Result<(), Rejection> {
+        while !data.is_empty() {
+            if self.remaining() == 0 {
+                return Err(ReadError::Unavailable(
+                    "the object has more bytes than expected".to_owned(),
+                )
+                .into());
+            }
+            let mut chunk = match self.chunk.take() {
+                Some(chunk) if chunk.filled_bytes < chunk.buffer.len() => chunk,
+                previous_chunk => {
+                    if let Some(previous_chunk) = previous_chunk {
+                        self.post(previous_chunk).await?;
+                    }
+                    self.next_chunk().await?
+                }
+            };
+            let free_space = chunk
+                .buffer
+                .get_mut(chunk.filled_bytes..)
+                .unwrap_or_default();
+            let (head, rest) = data.split_at(data.len().min(free_space.len()));
+            if let Some(space) = free_space.get_mut(..head.len()) {
+                space.copy_from_slice(head);
+            }
+            self.digester.update(head);
+            chunk.filled_bytes += head.len();
+            self.copied_bytes += head.len() as u64;
+            self.chunk = Some(chunk);
+            data = rest;
+        }
+        Ok(())
+    }
+
+    /// Leases a buffer for the next chunk. If no buffer is free, waits for this GET's own WRITEs to
+    /// complete. Waits for other requests to free memory only when this GET has no WRITE in flight.
+    async fn next_chunk(&mut self) -> Result<Chunk, Rejection> {
+        let chunk_len = usize::try_from(self.remaining())
+            .unwrap_or(usize::MAX)
+            .min(CHUNK_BYTES);
+        let offset = self.copied_bytes;
+        loop {
+            if self.pending_writes.len() < CHUNKS_OPEN_MAX
+                && let Some((buffer, permit)) = self.context.allocator.try_lease(chunk_len)
+            {
+                return Ok(Chunk {
+                    buffer,
+                    permit,
+                    filled_bytes: 0,
+                    offset,
+                });
+            }
+            let Some((completion, permit)) = self.pending_writes.pop_front() else {
+                let (buffer, permit) = self
+                    .context
+                    .allocator
+                    .lease(chunk_len)
+                    .await
+                    .map_err(|_| slow_down())?;
+                return Ok(Chunk {
+                    buffer,
+                    permit,
+                    filled_bytes: 0,
+                    offset,
+                });
+            };
+            completion.await.map_err(connection_lost_error)?;
+            drop(permit);
+        }
+    }
+
+    async fn post(&mut self, chunk: Chunk) -> Result<(), Rejection> {
+        let Some(destination) = self.remote_range(&chunk) else {
+            return Err(connection_lost_error(OperationError::LocalProtection));
+        };
+        let completion = self
+            .context
+            .sender
+            .connection
+            .post_write(chunk.buffer.freeze(), destination, None)
+            .await;
+        self.pending_writes
+            .push_back((completion.map_err(connection_lost_error)?, chunk.permit));
+        Ok(())
+    }
+
+    fn remote_range(&self, chunk: &Chunk) -> Option<Remote> {
+        self.destination?.subrange(
+            u32::try_from(chunk.offset).ok()?,
+            u32::try_from(chunk.buffer.len()).ok()?,
+        )
+    }
+
+    /// Posts the last chunk, and waits until the data is in the client's memory.
+    pub(crate) async fn flush(mut self) -> Result<(), Rejection> {
+        if let Some(chunk) = self.chunk.take() {
+            self.post(chunk).await?;
+        }
+        // WRITEs complete in order.
+        match self.pending_writes.back_mut() {
+            Some((completion, _)) => completion.await.map_err(connection_lost_error),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the digest of all data, and the last chunk, which is posted with the response.
+    pub(crate) fn finish(mut self) -> ([u8; 32], FinalWrite) {
+        let last_chunk = self.chunk.take();
+        let destination = last_chunk
+            .as_ref()
+            .and_then(|chunk| self.remote_range(chunk));
+        let final_write = last_chunk
+            .zip(destination)
+            .map(|(chunk, destination)| (chunk.buffer.freeze(), destination, chunk.permit));
+        (self.digester.finish(), final_write)
+    }
+}
+
+/// This error never reaches the client, since the connection has failed.
+pub(crate) fn connection_lost_error(error: OperationError) -> Rejection {
+    OpError::Metadata(format!("lost the connection to the client: {error}")).into()
+}

@@ -1,0 +1,128 @@
+//! The caller's buffer during a direct read: divided into chunks, each of which is granted to
+//! exactly one node or to the gateway.
+//!
+//! Invariant: a chunk is verified, granted again or returned to the caller only after its grant has
+//! been revoked.
+
+use crate::native::error::{Error, Failure, unexpected_response};
+use crate::native::link::{GRANT_TTL, Link};
+use crate::native::node_links::NodeLinks;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use tenfour_rdma::{Buffer, BufferParts, Grant};
+use tenfour_types::NodeId;
+use tenfour_types::direct::{Chunk, ChunkGrant};
+
+struct GrantedChunk {
+    grant: Grant,
+    /// `None` if the chunk is granted to the gateway.
+    node: Option<NodeId>,
+}
+
+pub(super) struct ChunkedBuffer {
+    parts: BufferParts,
+    /// The range of the buffer that receives the data.
+    range: Range<usize>,
+    /// By offset in the range.
+    granted_chunks: BTreeMap<u64, GrantedChunk>,
+    verified_bytes: usize,
+    verified_end: u64,
+}
+
+impl ChunkedBuffer {
+    pub(super) fn new(buffer: Buffer, range: Range<usize>) -> Self {
+        Self {
+            parts: BufferParts::new(buffer),
+            range,
+            granted_chunks: BTreeMap::new(),
+            verified_bytes: 0,
+            verified_end: 0,
+        }
+    }
+
+    /// Grants a chunk to its node, or to the gateway if the node is not connected. If the chunk was
+    /// granted to a node before, first revokes that grant.
+    pub(super) async fn grant(
+        &mut self,
+        chunk: Chunk,
+        link: &Link,
+        nodes: &NodeLinks,
+    ) -> Result<ChunkGrant, Failure> {
+        let mut part = match self.granted_chunks.remove(&chunk.offset) {
+            Some(granted_chunk) => granted_chunk.grant.seal().await.into_buffer(),
+            None => self.take_part(chunk).ok_or_else(unexpected_response)?,
+        };
+        let whole_part = 0..part.len();
+        if let Some(node_link) = chunk.node.and_then(|node| nodes.get(node)) {
+            let connection = &node_link.connection;
+            match connection.grant_write(part, whole_part.clone(), GRANT_TTL) {
+                Ok(grant) => {
+                    let (connection, remote, node) = (node_link.id, grant.remote(), chunk.node);
+                    self.granted_chunks
+                        .insert(chunk.offset, GrantedChunk { grant, node });
+                    return Ok(ChunkGrant::Node { connection, remote });
+                }
+                Err(rejection) => part = rejection.buffer,
+            }
+        }
+        let grant = link
+            .core
+            .connection
+            .grant_write(part, whole_part, GRANT_TTL);
+        let grant = grant.map_err(|rejection| rejection.error)?;
+        let remote = grant.remote();
+        self.granted_chunks
+            .insert(chunk.offset, GrantedChunk { grant, node: None });
+        Ok(ChunkGrant::Gateway(remote))
+    }
+
+    fn take_part(&mut self, chunk: Chunk) -> Option<Buffer> {
+        let offset = usize::try_from(chunk.offset).ok()?;
+        let start = self.range.start.checked_add(offset)?;
+        let end = start.checked_add(chunk.bytes as usize)?;
+        (end <= self.range.end).then(|| self.parts.take(start..end))?
+    }
+
+    /// Revokes the grants of the adjacent chunks from `offset` on, and verifies their bytes.
+    pub(super) async fn verify(
+        &mut self,
+        mut offset: u64,
+        digests: Vec<[u8; 32]>,
+        link: &Link,
+        nodes: &NodeLinks,
+    ) -> Result<(), Failure> {
+        for digest in digests {
+            let granted_chunk = self.granted_chunks.remove(&offset);
+            let GrantedChunk { grant, node } = granted_chunk.ok_or_else(unexpected_response)?;
+            let data = grant.seal().await;
+            if link.digest_kind.digest(&data).await != digest {
+                // The retry then gets this node's chunks from the gateway.
+                node.into_iter().for_each(|node| nodes.back_off(node));
+                return Err(Failure::not_applied(Error::Corrupt));
+            }
+            offset += data.len() as u64;
+            self.verified_bytes += data.len();
+            self.verified_end = self.verified_end.max(offset);
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the verified data, unless it has gaps.
+    pub(super) fn verified_prefix(&self) -> Option<usize> {
+        (self.verified_bytes as u64 == self.verified_end).then_some(self.verified_bytes)
+    }
+
+    /// Starts revoking the nodes' grants. The gateway's stay valid, because revoking one that is in
+    /// use would fail every call on that connection.
+    pub(super) fn revoke_node_grants(&mut self) {
+        self.granted_chunks.retain(|_, chunk| chunk.node.is_none());
+    }
+
+    /// Revokes all grants, waits until nothing can write to the buffer any more, and returns it.
+    pub(super) async fn into_buffer(self) -> Option<Buffer> {
+        for chunk in self.granted_chunks.into_values() {
+            drop(chunk.grant.seal().await);
+        }
+        self.parts.join()
+    }
+}

@@ -1,0 +1,240 @@
+//! Receives the data of a read: from the gateway or, in a direct read, straight from the nodes.
+//!
+//! Every read starts with a grant of the whole range to the gateway. If the gateway chooses a
+//! direct read, it does not use that grant. It assigns chunks of the range to nodes instead, and
+//! the client grants each node its chunks (`chunks`) over a connection of its own (`node_links`).
+//!
+//! Invariant: when a read returns, also after a timeout, all its grants are revoked. When its
+//! future is dropped, the nodes' grants are revoked at once, and the gateway's once it has
+//! responded. The memory is released only after both.
+
+mod chunks;
+
+use super::error::{Error, Failure, unexpected_response};
+use super::link::{Call, Event, Link, Reply, RequestGrants, UnsentRequest};
+use super::node_links::NodeLinks;
+use super::results::Served;
+use chunks::ChunkedBuffer;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_rdma::{Buffer, Grant};
+use tenfour_types::direct::{Chunk, ChunkGrant};
+use tenfour_types::native::{Request, Response, ToGateway};
+
+/// The response to a read, whose data is in the buffer.
+pub(super) struct ReadResponse {
+    pub(super) response: Response,
+    pub(super) served: Served,
+    pub(super) verifier: Verifier,
+}
+
+/// Completes the verification of a read's data. After a direct read, holds the number of bytes that
+/// were already verified chunk by chunk.
+pub(super) struct Verifier(Option<usize>);
+
+impl Verifier {
+    /// `data` and `digest` are what the response describes.
+    pub(super) async fn verify(
+        self,
+        link: &Link,
+        data: &[u8],
+        digest: [u8; 32],
+    ) -> Result<(), Failure> {
+        match self.0 {
+            Some(verified_bytes) if verified_bytes == data.len() => Ok(()),
+            Some(_) => Err(unexpected_response()),
+            None if link.digest_kind.digest(data).await == digest => Ok(()),
+            None => Err(Failure::not_applied(Error::Corrupt)),
+        }
+    }
+}
+
+/// Sends a read request whose destination is `grant`, which covers `range` of its buffer. Returns
+/// the buffer, and the response.
+pub(super) async fn read(
+    link: &Arc<Link>,
+    request: Request,
+    (grant, range): (Grant, Range<usize>),
+    response_timeout: Duration,
+) -> (Option<Buffer>, Result<ReadResponse, Failure>) {
+    let grants = RequestGrants {
+        write_grant: Some(grant),
+        ..RequestGrants::default()
+    };
+    let mut call = match link.register_call(grants).await {
+        Ok(call) => call,
+        Err(UnsentRequest { failure, grants }) => {
+            return (grants.into_buffer().await, Err(failure));
+        }
+    };
+    let nodes = link.core.nodes.as_ref();
+    let nodes = nodes.filter(|nodes| nodes.should_request(range.len()));
+    let message = match nodes {
+        Some(_) => ToGateway::DirectRequest {
+            id: call.id,
+            request,
+        },
+        None => call.build_message(request),
+    };
+    if let Err(failure) = call.send_message(&message).await {
+        let buffer = call.reclaim_grants().await.into_buffer().await;
+        return (buffer, Err(failure));
+    }
+    let Some(nodes) = nodes else {
+        let reply = call.wait_for_reply(response_timeout).await;
+        return finish(link, reply, None).await;
+    };
+    let direct_read = DirectRead {
+        call,
+        link: link.clone(),
+        nodes: nodes.clone(),
+        range,
+        response_timeout,
+        buffer: None,
+        owes_grants: false,
+        failure: None,
+    };
+    let mut guard = CancelOnDrop(Some(Box::new(direct_read)));
+    let reply = match &mut guard.0 {
+        Some(direct_read) => Box::pin(direct_read.run()).await,
+        None => Err(RequestGrants::default()),
+    };
+    let (chunked_buffer, failure) = guard
+        .0
+        .take()
+        .map_or((None, None), |read| (read.buffer, read.failure));
+    let (buffer, result) = finish(link, reply, chunked_buffer).await;
+    (buffer, failure.map_or(result, Err))
+}
+
+/// Revokes a finished read's grants.
+async fn finish(
+    link: &Link,
+    reply: Result<Reply, RequestGrants>,
+    chunked_buffer: Option<ChunkedBuffer>,
+) -> (Option<Buffer>, Result<ReadResponse, Failure>) {
+    let verified_bytes = chunked_buffer
+        .as_ref()
+        .map(|buffer| buffer.verified_prefix().unwrap_or(0));
+    let (grants, result) = match reply {
+        Ok(reply) => {
+            let served = Served {
+                carrier: link.transport_name().to_owned(),
+                fabric: reply.node_transport,
+            };
+            let result = reply.result.map(|response| ReadResponse {
+                response,
+                served,
+                verifier: Verifier(verified_bytes),
+            });
+            (reply.grants, result.map_err(Failure::from))
+        }
+        Err(grants) => (grants, Err(Failure::connection_broken(false))),
+    };
+    let buffer = match chunked_buffer {
+        Some(chunked_buffer) => chunked_buffer.into_buffer().await,
+        None => grants.into_buffer().await,
+    };
+    match buffer {
+        Some(buffer) => (Some(buffer), result),
+        None => (None, Err(Failure::connection_broken(false))),
+    }
+}
+
+/// A read that the gateway may turn into a direct read.
+struct DirectRead {
+    call: Call,
+    link: Arc<Link>,
+    nodes: Arc<NodeLinks>,
+    range: Range<usize>,
+    response_timeout: Duration,
+    /// Set once the gateway has assigned chunks.
+    buffer: Option<ChunkedBuffer>,
+    /// Whether the gateway is waiting for the response to an `Assign`.
+    owes_grants: bool,
+    /// Once this is set, the read only waits for the gateway to stop.
+    failure: Option<Failure>,
+}
+
+impl DirectRead {
+    /// Handles the gateway's messages until its final response. Returns the request's grants if
+    /// the connection dies first.
+    async fn run(&mut self) -> Result<Reply, RequestGrants> {
+        loop {
+            if self.owes_grants {
+                // A response without grants cancels the read.
+                self.send_grants(Vec::new()).await;
+            }
+            let result = match self.call.next_event(self.response_timeout).await {
+                Event::Reply(reply) => return Ok(*reply),
+                Event::Broken(grants) => return Err(grants),
+                Event::Assigned(chunks) => self.on_assigned(chunks).await,
+                Event::Delivered(offset, digests) => self.on_delivered(offset, digests).await,
+                _ => Ok(()),
+            };
+            self.failure = self.failure.take().or(result.err());
+        }
+    }
+
+    async fn on_assigned(&mut self, chunks: Vec<Chunk>) -> Result<(), Failure> {
+        self.owes_grants = true;
+        if self.failure.is_some() {
+            return Ok(());
+        }
+        if let Some(grant) = self.call.take_write_grant() {
+            let buffer = grant.seal().await.into_buffer();
+            self.buffer = Some(ChunkedBuffer::new(buffer, self.range.clone()));
+        }
+        // Without a buffer, the request has already ended, and the next event says why.
+        let Some(buffer) = &mut self.buffer else {
+            return Ok(());
+        };
+        let node_ids = chunks.iter().filter_map(|chunk| chunk.node).collect();
+        self.nodes.connect(node_ids).await;
+        let mut grants = Vec::with_capacity(chunks.len());
+        for chunk in chunks {
+            grants.push(buffer.grant(chunk, &self.link, &self.nodes).await?);
+        }
+        self.send_grants(grants).await;
+        Ok(())
+    }
+
+    async fn on_delivered(&mut self, offset: u64, digests: Vec<[u8; 32]>) -> Result<(), Failure> {
+        if self.failure.is_some() {
+            return Ok(());
+        }
+        let buffer = self.buffer.as_mut().ok_or_else(unexpected_response)?;
+        buffer
+            .verify(offset, digests, &self.link, &self.nodes)
+            .await
+    }
+
+    async fn send_grants(&mut self, grants: Vec<ChunkGrant>) {
+        let id = self.call.id;
+        // A failed connection is reported by the next event.
+        let _ = self
+            .call
+            .send_followup(&ToGateway::Grants { id, grants })
+            .await;
+        self.owes_grants = false;
+    }
+}
+
+/// Cancels a read whose future is dropped before the gateway's final response.
+struct CancelOnDrop(Option<Box<DirectRead>>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        let Some(mut read) = self.0.take() else {
+            return;
+        };
+        if let Some(buffer) = &mut read.buffer {
+            buffer.revoke_node_grants();
+        }
+        read.failure = Some(Failure::connection_broken(false));
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move { drop(read.run().await) });
+        }
+    }
+}

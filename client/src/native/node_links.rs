@@ -1,0 +1,205 @@
+//! A session's connections to the nodes, over which it receives the chunks of direct reads.
+//!
+//! A node is connected when it is first assigned a chunk. If that fails, the gateway sends the
+//! node's chunks, and the client tries again with exponential backoff.
+
+use std::collections::HashMap;
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tenfour_rdma::{ConnectOptions, Connection, Domain};
+use tenfour_types::direct::{Admission, Offer};
+use tenfour_types::{NodeId, Scaled as _, Wire as _};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+/// Timeout for connecting to one endpoint of a node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long reads wait for a connection attempt, unless the previous attempt failed.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
+/// Initial and maximum delay before another attempt to connect to a node.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
+
+/// A connection to a node, and the id by which the node knows it.
+#[derive(Clone)]
+pub(super) struct NodeLink {
+    pub(super) connection: Connection,
+    pub(super) id: u64,
+}
+
+pub(super) struct NodeLinks {
+    domain: Domain,
+    offer: Offer,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    nodes: HashMap<NodeId, Node>,
+    /// Set when an attempt fails while no node is connected. Until then, reads do not ask for
+    /// direct delivery, so that a client without a route to the nodes loses no time.
+    suspended_until: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Node {
+    endpoints: Vec<String>,
+    link: Option<NodeLink>,
+    /// The start of the last connection attempt, and a channel that closes when it ends.
+    attempt: Option<(Instant, watch::Receiver<()>)>,
+    /// After a failure: the current backoff, and when it ends.
+    backoff: Option<(Duration, Instant)>,
+}
+
+impl Node {
+    fn live_link(&self) -> Option<&NodeLink> {
+        self.link
+            .as_ref()
+            .filter(|link| link.connection.is_connected())
+    }
+
+    fn running_attempt(&self) -> Option<&(Instant, watch::Receiver<()>)> {
+        self.attempt
+            .as_ref()
+            .filter(|(_, end)| end.has_changed().is_ok())
+    }
+}
+
+impl NodeLinks {
+    pub(super) fn new(domain: Domain, offer: Offer) -> Arc<Self> {
+        Arc::new(Self {
+            domain,
+            offer,
+            state: Mutex::default(),
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a read into a buffer of this size should ask for direct delivery.
+    pub(super) fn should_request(&self, buffer_bytes: usize) -> bool {
+        buffer_bytes as u64 >= self.offer.min_bytes
+            && self
+                .state()
+                .suspended_until
+                .is_none_or(|end| end <= Instant::now())
+    }
+
+    pub(super) fn set_endpoints(&self, node_id: NodeId, endpoints: Vec<String>) {
+        let mut state = self.state();
+        let node = state.nodes.entry(node_id).or_default();
+        (node.endpoints, node.backoff) = (endpoints, None);
+    }
+
+    pub(super) fn get(&self, node_id: NodeId) -> Option<NodeLink> {
+        self.state().nodes.get(&node_id)?.live_link().cloned()
+    }
+
+    /// Connects to those of the nodes that are neither connected nor backed off.
+    pub(super) async fn connect(self: &Arc<Self>, node_ids: Vec<NodeId>) {
+        let attempts: Vec<_> = node_ids
+            .into_iter()
+            .filter_map(|node_id| self.start_connecting(node_id))
+            .collect();
+        for (started_at, mut end) in attempts {
+            let _ = timeout_at(started_at + CONNECT_WAIT.scaled(), end.changed()).await;
+        }
+    }
+
+    /// Starts an attempt if one is due. Returns the running attempt, if reads should wait for it.
+    fn start_connecting(
+        self: &Arc<Self>,
+        node_id: NodeId,
+    ) -> Option<(Instant, watch::Receiver<()>)> {
+        let mut state = self.state();
+        let node = state.nodes.get_mut(&node_id)?;
+        let now = Instant::now();
+        if node.live_link().is_some() || node.backoff.is_some_and(|(_, end)| now < end) {
+            return None;
+        }
+        if node.running_attempt().is_none() {
+            let (end_sender, end) = watch::channel(());
+            node.attempt = Some((now, end));
+            let (links, endpoints) = (self.clone(), node.endpoints.clone());
+            tokio::spawn(async move {
+                match links.connect_to_node(node_id, &endpoints).await {
+                    Some(link) => links.record_link(node_id, link),
+                    None => links.back_off(node_id),
+                }
+                drop(end_sender);
+            });
+        }
+        node.attempt.clone().filter(|_| node.backoff.is_none())
+    }
+
+    async fn connect_to_node(&self, node_id: NodeId, endpoints: &[String]) -> Option<NodeLink> {
+        let ticket = self.offer.ticket;
+        // The session id is random, so clients spread over a node's equivalent links.
+        let rotation = usize::from(ticket.session as u16) + node_id.0 as usize;
+        for endpoint in self.domain.candidate_endpoints(endpoints, rotation) {
+            let options = ConnectOptions {
+                private_data: ticket.to_bytes(),
+                timeout: CONNECT_TIMEOUT,
+            };
+            match self.domain.connect(&endpoint, options).await {
+                Ok(connection) => {
+                    if let Ok(admission) = Admission::from_bytes(connection.peer_private_data())
+                        && admission.node == node_id
+                    {
+                        let id = admission.connection;
+                        return Some(NodeLink { connection, id });
+                    }
+                }
+                Err(error) => tracing::debug!(
+                    node = %node_id,
+                    %endpoint,
+                    %error,
+                    "failed to connect to a node; the gateway will send its data"
+                ),
+            }
+        }
+        None
+    }
+
+    fn record_link(&self, node_id: NodeId, link: NodeLink) {
+        let mut state = self.state();
+        if let Some(node) = state.nodes.get_mut(&node_id) {
+            (node.link, node.backoff) = (Some(link), None);
+            state.suspended_until = None;
+        }
+    }
+
+    /// Stops using a node for a while.
+    pub(super) fn back_off(&self, node_id: NodeId) {
+        let mut state = self.state();
+        let Some(node) = state.nodes.get_mut(&node_id) else {
+            return;
+        };
+        let delay = node.backoff.map_or(BACKOFF_RANGE.0, |(delay, _)| {
+            (2 * delay).min(BACKOFF_RANGE.1)
+        });
+        let end = Instant::now() + delay.scaled();
+        (node.link, node.backoff) = (None, Some((delay, end)));
+        if state.nodes.values().all(|node| node.live_link().is_none()) {
+            state.suspended_until = Some(end);
+        }
+    }
+
+    /// Closes all connections, at the end of the session.
+    pub(super) fn close(&self) {
+        self.state().nodes.clear();
+    }
+
+    /// See [`crate::native::Client::lifelines`].
+    pub(super) fn lifelines(&self) -> Vec<RawFd> {
+        let Ok(state) = self.state.try_lock() else {
+            return Vec::new();
+        };
+        let links = state.nodes.values().filter_map(|node| node.link.as_ref());
+        links
+            .map(|link| link.connection.liveness_fd().as_raw_fd())
+            .collect()
+    }
+}

@@ -1,0 +1,337 @@
+//! The data path of a direct read: divides a read into chunks, finds each chunk's node, and orders
+//! the deliveries. See `tenfour_ops::direct`.
+//!
+//! A failed delivery is never retried. The front end reads that chunk through the gateway, whose
+//! ordinary read path tries the other holders, reconstructs, and reports damage.
+
+use super::ObjectReader;
+use super::buffer::ReadBuffer;
+use super::encrypted::KeyState;
+use super::pin::VersionPin;
+use super::version::ObjectVersion;
+use crate::gateway::Gateway;
+use crate::memory::Flow;
+use crate::nodes::{DeliveryResponse, Inbox, Link, NodeError};
+use futures::future::join_all;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tenfour_erasure::geometry::StripeGeometry;
+use tenfour_metadata_client::api::Segment;
+use tenfour_ops::counters::increment;
+use tenfour_ops::direct::ClientRoute;
+use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
+use tenfour_types::direct::{
+    Chunk, ClientAccess, DC_WRITE_TIMEOUT, Delivery, Destination, DigestKind, READY_LEASE,
+};
+use tenfour_types::level::DIRECT_READS_LEVEL;
+use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+use tenfour_types::shard_service::{ShardRef, ToNode};
+use tenfour_types::{Scaled, ShardIndex};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+/// Added to a node's lease to write to a DC target, for clocks that run at different rates and for
+/// packets that are still in the network.
+const LEASE_MARGIN: Duration = Duration::from_secs(1);
+
+/// The state of a reader whose data nodes deliver.
+#[derive(Clone, Copy)]
+pub(super) struct DirectRead {
+    route: ClientRoute,
+    /// Offset of the requested range in the object.
+    start: u64,
+}
+
+impl ObjectReader {
+    /// Switches to a direct read, if the data is plaintext, long enough and not cached, and a node
+    /// of the first stripe can reach the client.
+    pub(super) async fn try_start_direct(&mut self, route: ClientRoute) -> bool {
+        let shared = self.gateway.shared.clone();
+        let is_eligible = shared.direct_reads.is_enabled()
+            && self.end - self.position >= shared.direct_reads.min_bytes.max(1)
+            && matches!(self.key_state, KeyState::Unencrypted)
+            && self.position == self.delivered_offset
+            && shared.metadata.level() >= DIRECT_READS_LEVEL;
+        if !is_eligible {
+            return false;
+        }
+        let direct_read = DirectRead {
+            route,
+            start: self.position,
+        };
+        // The ordinary path reports any error.
+        let Ok(stripe) = self.plan_stripe(direct_read).await else {
+            return false;
+        };
+        if stripe.sources.iter().all(Option::is_none) {
+            return false;
+        }
+        increment(&shared.counters.direct_reads);
+        self.version_pin
+            .start_renewal(&self.gateway, &self.object, true);
+        self.direct_read = Some(direct_read);
+        true
+    }
+
+    pub(super) async fn next_planned_stripe(
+        &mut self,
+    ) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
+        let Some(direct_read) = self.direct_read.filter(|_| self.position < self.end) else {
+            return Ok(None);
+        };
+        let mut stripe = self.plan_stripe(direct_read).await?;
+        // Each chunk that is reconstructed on its own costs a read of the whole stripe.
+        if stripe
+            .sources
+            .iter()
+            .filter(|source| source.is_none())
+            .count()
+            > 1
+        {
+            stripe.sources.fill_with(|| None);
+            stripe.chunks.iter_mut().for_each(|chunk| chunk.node = None);
+        }
+        let chunk_lengths = stripe.chunks.iter().map(|chunk| u64::from(chunk.bytes));
+        self.position += chunk_lengths.sum::<u64>();
+        self.delivered_offset = self.position;
+        Ok(Some(Box::new(stripe)))
+    }
+
+    /// Plans the chunks from `position` to the end of its stripe, or of the window.
+    async fn plan_stripe(&mut self, direct_read: DirectRead) -> Result<PlannedStripe, ReadError> {
+        let segment = self.current_segment().await?;
+        let shared = self.gateway.shared.clone();
+        let row = &segment.row;
+        let max_bytes = STRIPE_DATA_BYTES_MAX.min(shared.direct_reads.window_bytes as usize);
+        let stored_range = self.next_step(&segment, max_bytes).stored_range;
+        let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
+            .filter(|geometry| !stored_range.is_empty() && stored_range.end <= geometry.data_bytes)
+            .ok_or_else(|| {
+                ReadError::Unavailable(format!(
+                    "the metadata of stripe {:?} has an invalid data length",
+                    row.id
+                ))
+            })?;
+        let map = shared.metadata.map();
+        shared.nodes.wake_holders(&map, row).await;
+        let health_view = shared.nodes.view_for_reading();
+        let find_holder = |shard: usize| {
+            let index = ShardIndex::new(shard)?;
+            map.holders(row, index).find_map(|disk| {
+                let is_ready = |node: &_| health_view.is_ready(*node, disk) && !map.is_lost(disk);
+                let link = shared.nodes.link(map.node_of(disk).filter(is_ready)?)?;
+                link.request_client_access();
+                let shard = ShardRef {
+                    stripe: row.id,
+                    index,
+                    disk,
+                    digest: row.digests[index.get()],
+                };
+                Some((link, shard))
+            })
+        };
+        let holders: Vec<_> = geometry
+            .touched(stored_range)
+            .map(|span| (find_holder(span.shard), span.within))
+            .collect();
+        let deadline = Instant::now() + shared.nodes.delivery_hedge_delay();
+        let (mut chunks, mut sources) = (Vec::new(), Vec::new());
+        let mut offset = self.position - direct_read.start;
+        for (holder, payload_range) in holders {
+            let mut source = None;
+            if let Some((link, shard)) = holder
+                && let Some(access) = link.client_access(deadline).await
+                && direct_read.route.is_served_by(&access)
+            {
+                source = Some(ChunkSource {
+                    link,
+                    access,
+                    shard,
+                    payload_offset: payload_range.start as u32,
+                });
+            }
+            chunks.push(Chunk {
+                offset,
+                bytes: payload_range.len() as u32,
+                node: source.as_ref().map(|source| source.link.node()),
+            });
+            sources.push(source);
+            offset += payload_range.len() as u64;
+        }
+        Ok(PlannedStripe {
+            gateway: self.gateway.clone(),
+            object: self.object.clone(),
+            flow: self.flow,
+            start: direct_read.start,
+            version_pin: self.version_pin.share(),
+            shard_bytes: geometry.shard_bytes as u32,
+            segment,
+            chunks,
+            sources,
+        })
+    }
+}
+
+/// The node and shard from which a chunk is delivered.
+struct ChunkSource {
+    link: Arc<Link>,
+    access: Arc<ClientAccess>,
+    shard: ShardRef,
+    payload_offset: u32,
+}
+
+/// The chunks of one stripe.
+struct PlannedStripe {
+    gateway: Gateway,
+    object: ObjectVersion,
+    flow: Flow,
+    /// Offset of the requested range in the object.
+    start: u64,
+    shard_bytes: u32,
+    version_pin: VersionPin,
+    segment: Segment,
+    chunks: Vec<Chunk>,
+    /// One entry for each chunk.
+    sources: Vec<Option<ChunkSource>>,
+}
+
+/// The index of a chunk, the connection to its node, and the order to send.
+type Order<'a> = (usize, &'a Link, Delivery);
+
+#[async_trait::async_trait]
+impl DirectStripe for PlannedStripe {
+    fn chunks(&self) -> &[Chunk] {
+        &self.chunks
+    }
+
+    fn client_access(&self, chunk_index: usize) -> Option<&Arc<ClientAccess>> {
+        Some(&self.sources.get(chunk_index)?.as_ref()?.access)
+    }
+
+    async fn deliver(
+        &self,
+        destinations: &[Option<Destination>],
+        digest_kind: DigestKind,
+    ) -> Vec<Option<[u8; 32]>> {
+        let (mut revocable_orders, mut dc_deliveries) = (Vec::new(), Vec::new());
+        let hedge_delay = self.gateway.shared.nodes.delivery_hedge_delay();
+        for (index, (source, destination)) in self.sources.iter().zip(destinations).enumerate() {
+            let (Some(source), Some(destination)) = (source, *destination) else {
+                continue;
+            };
+            let delivery = Delivery {
+                shard: source.shard,
+                shard_bytes: self.shard_bytes,
+                offset: source.payload_offset,
+                bytes: self.chunks[index].bytes,
+                destination,
+                digest_kind,
+            };
+            let order = (index, &*source.link, delivery);
+            match destination {
+                Destination::Connection { .. } => revocable_orders.push(order),
+                Destination::DcTarget(_) => {
+                    dc_deliveries.push(deliver_in_two_phases(order, hedge_delay));
+                }
+            }
+        }
+        let order_count = revocable_orders.len() + dc_deliveries.len();
+        let mut delivered_chunks = deliver_until_stalled(revocable_orders, hedge_delay).await;
+        delivered_chunks.extend(join_all(dc_deliveries).await.into_iter().flatten());
+
+        let counters = self.gateway.counters();
+        let failure_count = (order_count - delivered_chunks.len()) as u64;
+        counters
+            .direct_failures
+            .fetch_add(failure_count, Ordering::Relaxed);
+        let mut digests = vec![None; self.chunks.len()];
+        for (index, digest) in delivered_chunks {
+            digests[index] = Some(digest);
+            let bytes = u64::from(self.chunks[index].bytes);
+            counters.direct_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        digests
+    }
+
+    fn read(&self, range: Range<u64>) -> Box<dyn BodyStream> {
+        let (start, end) = (self.start + range.start, self.start + range.end);
+        let fallback_bytes = &self.gateway.counters().direct_fallback_bytes;
+        fallback_bytes.fetch_add(end - start, Ordering::Relaxed);
+        Box::new(ObjectReader {
+            gateway: self.gateway.clone(),
+            object: self.object.clone(),
+            segments: [self.segment.clone()].into(),
+            are_segments_stale: false,
+            delivered_offset: start,
+            position: start,
+            end,
+            key_state: KeyState::Unencrypted,
+            flow: self.flow,
+            max_step_bytes: STRIPE_DATA_BYTES_MAX,
+            copy_end_offset: start,
+            buffer: ReadBuffer::default(),
+            ready_at: Instant::now(),
+            parked_buffer: None,
+            version_pin: self.version_pin.share(),
+            direct_read: None,
+        })
+    }
+}
+
+/// Sends the orders, and returns the indexes and digests of the delivered chunks. Gives up on the
+/// rest once no node has responded for `hedge_delay`. A fixed deadline would mistake a busy client
+/// port for late nodes.
+async fn deliver_until_stalled(
+    orders: Vec<Order<'_>>,
+    hedge_delay: Duration,
+) -> Vec<(usize, [u8; 32])> {
+    let (inbox, mut pending_count) = (Inbox::new(), 0);
+    for (index, link, delivery) in orders {
+        let to_message = |request| ToNode::Deliver { request, delivery };
+        pending_count += usize::from(link.order_delivery(to_message, &inbox, index).is_ok());
+    }
+    let (mut delivered_chunks, mut progress_at) = (Vec::new(), Instant::now());
+    while pending_count > 0 {
+        let responses = timeout_at(progress_at + hedge_delay, inbox.take(pending_count))
+            .await
+            .unwrap_or_else(|_| inbox.take_now());
+        if responses.is_empty() {
+            tracing::debug!(pending_count, "nodes are late with chunks of a direct read");
+            break;
+        }
+        pending_count -= responses.len();
+        for response in responses {
+            progress_at = progress_at.max(response.received_at);
+            match response.result {
+                Ok(digest) => delivered_chunks.push((response.tag, digest)),
+                Err(error) => tracing::debug!(%error, "a node failed to deliver a chunk"),
+            }
+        }
+    }
+    delivered_chunks
+}
+
+/// Has a node read a chunk, and lets it write only if it was ready in time. A slow disk therefore
+/// cannot cause a late write. If the node then fails to report, waits until it may no longer write.
+async fn deliver_in_two_phases(
+    (index, link, delivery): Order<'_>,
+    hedge_delay: Duration,
+) -> Option<(usize, [u8; 32])> {
+    let inbox = Inbox::new();
+    let next_response = || async { inbox.take(1).await.pop() };
+    let to_message = |request| ToNode::Deliver { request, delivery };
+    let prepared = link.order_delivery(to_message, &inbox, index).ok()?;
+    let ready: DeliveryResponse = timeout(hedge_delay, next_response()).await.ok()??;
+    ready.result.ok()?;
+
+    let lease_end = ready.received_at + (READY_LEASE + DC_WRITE_TIMEOUT + LEASE_MARGIN).scaled();
+    let to_message = |request| ToNode::StartWrite { request, prepared };
+    link.order_delivery(to_message, &inbox, index).ok()?;
+    match timeout_at(lease_end, next_response()).await.ok()??.result {
+        Ok(digest) => return Some((index, digest)),
+        Err(NodeError::Disconnected) => sleep_until(lease_end).await,
+        Err(_) => {}
+    }
+    None
+}

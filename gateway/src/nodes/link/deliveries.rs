@@ -1,0 +1,118 @@
+//! A link's requests for direct reads.
+//!
+//! Deliveries are tracked apart from other requests. Their duration depends on the client, and a
+//! stalled client must neither make a node look late nor use up the link's request limit.
+
+use super::{Link, NodeError, ResponseLatency, Waiter};
+use crate::nodes::Inbox;
+use crate::nodes::outstanding::RequestKind;
+use bytes::Bytes;
+use futures::FutureExt as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tenfour_types::Wire;
+use tenfour_types::direct::{ClientAccess, DeliveryError};
+use tenfour_types::shard_service::ToNode;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum number of outstanding deliveries per node. Further ones fail with `Busy`.
+const DELIVERIES_MAX: usize = 1024;
+
+pub(crate) struct DeliveryResponse {
+    pub(crate) tag: usize,
+    pub(crate) received_at: Instant,
+    /// The digest of the chunk.
+    pub(crate) result: Result<[u8; 32], NodeError>,
+}
+
+pub(super) struct PendingDelivery {
+    inbox: Arc<Inbox<DeliveryResponse>>,
+    tag: usize,
+    sent_at: Instant,
+}
+
+impl PendingDelivery {
+    pub(super) fn complete(self, result: Result<[u8; 32], NodeError>) {
+        let response = DeliveryResponse {
+            tag: self.tag,
+            received_at: Instant::now(),
+            result,
+        };
+        self.inbox.deliver(response, false);
+    }
+}
+
+impl Link {
+    /// Asks the node how it reaches clients, once per connection. Needs `DIRECT_READS_LEVEL`.
+    pub(crate) fn request_client_access(&self) {
+        if !self
+            .has_requested_client_access
+            .swap(true, Ordering::Relaxed)
+        {
+            let to_message = |request| ToNode::ClientAccess { request };
+            let result = self.send_request(RequestKind::Node, Waiter::ClientAccess, to_message);
+            self.has_requested_client_access
+                .store(result.is_ok(), Ordering::Relaxed);
+        }
+    }
+
+    /// Waits until `deadline` for the response to `request_client_access`.
+    pub(crate) async fn client_access(&self, deadline: Instant) -> Option<Arc<ClientAccess>> {
+        let mut receiver = self.client_access.subscribe();
+        let access = timeout_at(deadline, receiver.wait_for(Option::is_some)).await;
+        access.ok()?.ok()?.clone()
+    }
+
+    /// Sends a message to which the node responds with `Delivered`, and returns its request id.
+    pub(crate) fn order_delivery(
+        &self,
+        to_message: impl FnOnce(u32) -> ToNode,
+        inbox: &Arc<Inbox<DeliveryResponse>>,
+        tag: usize,
+    ) -> Result<u32, NodeError> {
+        let request_id = {
+            let mut state = self.state.lock();
+            state.check_alive()?;
+            if state.deliveries.len() >= DELIVERIES_MAX {
+                return Err(NodeError::Busy);
+            }
+            let sent_at = Instant::now();
+            state.last_used = sent_at.into_std();
+            state.last_request_id = state.last_request_id.wrapping_add(1);
+            let (request_id, inbox) = (state.last_request_id, inbox.clone());
+            let delivery = PendingDelivery {
+                inbox,
+                tag,
+                sent_at,
+            };
+            state.deliveries.insert(request_id, delivery);
+            request_id
+        };
+        let message = Bytes::from(to_message(request_id).to_bytes());
+        let is_posted = matches!(
+            self.connection.post_send(message).now_or_never(),
+            Some(Ok(_))
+        );
+        // If the entry is gone, the connection has just failed and the inbox was already notified.
+        if !is_posted && self.state.lock().deliveries.remove(&request_id).is_some() {
+            return Err(NodeError::Busy);
+        }
+        Ok(request_id)
+    }
+
+    pub(in crate::nodes) fn complete_delivery(
+        &self,
+        request_id: u32,
+        result: Result<[u8; 32], DeliveryError>,
+    ) -> ResponseLatency {
+        let Some(delivery) = self.state.lock().deliveries.remove(&request_id) else {
+            return ResponseLatency::Other;
+        };
+        let latency = match result {
+            Ok(_) => ResponseLatency::Delivery(delivery.sent_at.elapsed()),
+            Err(_) => ResponseLatency::Other,
+        };
+        delivery.complete(result.map_err(NodeError::NotDelivered));
+        latency
+    }
+}

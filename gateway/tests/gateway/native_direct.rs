@@ -1,0 +1,323 @@
+//! Tests direct reads with the SDK, against an in-process gateway, nodes and metadata replica.
+
+use crate::native_cluster::buffer_with;
+use crate::support::harness::{Cluster, pattern};
+use crate::support::rdma_front::{self, RdmaTestServer, eventually, scaled};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tenfour_client::native::{
+    Buffer, Client, GetOptions, Headers, PutOptions, Range, WireEncryption,
+};
+use tenfour_encryption::DataKey;
+use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_kms::master::MasterKeys;
+use tenfour_node::NodeConfig;
+use tenfour_node::disk::{Faults, FaultyDisk};
+use tenfour_rdma::{
+    ClusterKey, ConnectError, ConnectOptions, Domain, DomainConfig, Endpoint, Provider,
+};
+use tenfour_types::direct::Ticket;
+use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
+use tenfour_types::{DiskId, Wire as _};
+use tokio::time::{sleep, timeout};
+
+const MIB: usize = 1 << 20;
+/// Two full stripes, and a short one whose last shard has padding.
+const OBJECT_BYTES: usize = 21 * MIB + 12_345;
+const MARKER: u8 = 0xa5;
+
+struct Fixture {
+    cluster: Cluster,
+    gateway: Gateway,
+    server: RdmaTestServer,
+    content: Vec<u8>,
+}
+
+/// Opens a node's client listeners: on a socket, on TCP, and on the RDMA device if there is one.
+fn listen_for_clients(config: &mut NodeConfig) {
+    let socket = config.disks[0]
+        .dir
+        .join(format!("node-{}.s3", config.node.0));
+    let endpoints = [Endpoint::Shm(socket), "tcp:127.0.0.1:0".parse().unwrap()];
+    let endpoints = endpoints
+        .into_iter()
+        .chain(rdma_front::rdma_device_endpoint());
+    config.client_listen = endpoints.map(Into::into).collect();
+    config.client_bytes = 32 * MIB;
+}
+
+impl Fixture {
+    async fn start(node_count: u32, configure: impl FnOnce(&mut GatewayConfig)) -> Self {
+        rdma_front::scale_timeouts();
+        let cluster = Cluster::start_configured(node_count, listen_for_clients).await;
+        let mut config = cluster.gateway_config();
+        configure(&mut config);
+        let gateway = cluster.gateway_with(config).await;
+        let server = RdmaTestServer::for_gateway(gateway.clone()).await;
+        let content = pattern(1, OBJECT_BYTES);
+        let fixture = Self {
+            cluster,
+            gateway,
+            server,
+            content,
+        };
+        fixture.put("object", &PutOptions::default()).await;
+        fixture
+    }
+
+    async fn client(&self, provider: Provider) -> Client {
+        self.server.client(provider, ("root", "secret")).await
+    }
+
+    async fn put(&self, key: &str, options: &PutOptions) {
+        let client = self.client(Provider::Shm).await;
+        let body = buffer_with(&client, &self.content).await;
+        client
+            .put_object("bucket", key, &body, options)
+            .await
+            .unwrap();
+    }
+
+    /// Reads a range into a longer buffer, and checks all of its bytes. Returns the buffer, and
+    /// whether the read was direct.
+    async fn read(&self, client: &Client, key: &str, start: usize, end: usize) -> (Buffer, bool) {
+        let mut buffer = client.buffer(end - start + MIB).await.unwrap();
+        buffer.fill(MARKER);
+        let options = GetOptions {
+            range: Range::From(start as u64, Some(end as u64)),
+            ..GetOptions::default()
+        };
+        let (buffer, result) = client.get_object("bucket", key, buffer, &options).await;
+        let (buffer, got) = (buffer.unwrap(), result.unwrap());
+        assert_eq!(got.bytes, end - start);
+        assert!(
+            buffer[..got.bytes] == self.content[start..end],
+            "{start}..{end}"
+        );
+        assert!(is_marked(&buffer[got.bytes..]), "wrote past {start}..{end}");
+        (buffer, got.served.fabric == "direct")
+    }
+
+    async fn is_direct(&self, client: &Client, key: &str) -> bool {
+        self.read(client, key, 0, OBJECT_BYTES).await.1
+    }
+
+    /// Returns the node that holds the object's first bytes.
+    async fn first_node(&self) -> u32 {
+        let client = self.client(Provider::Shm).await;
+        let read_counts = || self.cluster.disks.values().map(FaultyDisk::read_count);
+        let counts_before: Vec<u64> = read_counts().collect();
+        self.read(&client, "object", 0, MIB).await;
+        let position = read_counts()
+            .zip(counts_before)
+            .position(|(now, before)| now > before);
+        position.unwrap() as u32
+    }
+
+    fn set_read_delay(&self, node: u32, read_delay: Duration) {
+        self.cluster.disks[&node].set_faults(Faults {
+            read_delay,
+            ..Faults::default()
+        });
+    }
+}
+
+fn is_marked(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == MARKER)
+}
+
+fn count(counter: &AtomicU64) -> usize {
+    counter.load(Ordering::Relaxed) as usize
+}
+
+async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) {
+    let (client, counters) = (fixture.client(provider).await, fixture.gateway.counters());
+    for (start, end) in [
+        (0, OBJECT_BYTES),
+        (0, MIB),
+        (1, MIB + 1),
+        (9 * MIB + 777, 11 * MIB + 3),
+        (OBJECT_BYTES - MIB, OBJECT_BYTES),
+    ] {
+        let bytes_before = count(&counters.direct_bytes);
+        assert!(fixture.read(&client, "object", start, end).await.1);
+        assert_eq!(count(&counters.direct_bytes) - bytes_before, end - start);
+    }
+    assert_eq!(count(&counters.traffic.get(Provider::Shm).fetched_bytes), 0);
+}
+
+/// A disk responds long after the gateway has given up on it, and the call has returned.
+async fn assert_late_node_cannot_write(fixture: &Fixture, provider: Provider) {
+    let (client, late_node) = (fixture.client(provider).await, fixture.first_node().await);
+    let read_delay = scaled(Duration::from_millis(1500));
+    assert!(fixture.is_direct(&client, "object").await);
+    let failures_before = count(&fixture.gateway.counters().direct_failures);
+    fixture.set_read_delay(late_node, read_delay);
+    let (mut buffer, _) = fixture.read(&client, "object", 0, 2 * MIB).await;
+    buffer.fill(MARKER);
+    fixture.set_read_delay(late_node, Duration::ZERO);
+    sleep(2 * read_delay).await;
+    assert!(is_marked(&buffer));
+    assert!(count(&fixture.gateway.counters().direct_failures) > failures_before);
+}
+
+fn hedge_early(config: &mut GatewayConfig) {
+    config.min_hedge_delay = Duration::from_millis(100);
+    config.max_hedge_delay = Duration::from_millis(200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_deliver_exactly_the_requested_bytes() {
+    // The window is not a multiple of the shard size, so it divides shards.
+    for (node_count, window_bytes) in [(14, 32 << 20), (3, 1_500_000)] {
+        let configure =
+            |config: &mut GatewayConfig| config.direct_reads.window_bytes = window_bytes;
+        let fixture = Fixture::start(node_count, configure).await;
+        for provider in [Provider::Shm, Provider::Tcp] {
+            assert_nodes_deliver_all_ranges(&fixture, provider).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_ranges_and_encrypted_connections_pass_through_the_gateway() {
+    let fixture = Fixture::start(3, |_| {}).await;
+    let client = fixture.client(Provider::Tcp).await;
+    assert!(!fixture.read(&client, "object", 5, MIB + 4).await.1);
+
+    let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
+    config.encryption = WireEncryption::Always;
+    let encrypting_client = Client::connect(config).await.unwrap();
+    assert!(!fixture.is_direct(&encrypting_client, "object").await);
+    assert_eq!(count(&fixture.gateway.counters().direct_reads), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn encrypted_objects_pass_through_the_gateway() {
+    let configure = |config: &mut GatewayConfig| {
+        config.keys.master_keys = MasterKeys::single(&DataKey::random());
+    };
+    let fixture = Fixture::start(3, configure).await;
+    let header = ("x-amz-server-side-encryption".into(), "AES256".into());
+    let options = PutOptions {
+        headers: Headers(vec![header]),
+        ..PutOptions::default()
+    };
+    fixture.put("encrypted", &options).await;
+    let client = fixture.client(Provider::Shm).await;
+    assert!(!fixture.is_direct(&client, "encrypted").await);
+    assert!(fixture.is_direct(&client, "object").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_sends_the_chunks_of_damaged_and_dead_nodes() {
+    let mut fixture = Fixture::start(14, |_| {}).await;
+    let node = fixture.first_node().await;
+    let disk = &fixture.cluster.disks[&node];
+    for name in disk.file_names().iter().filter(|name| name.contains("seg")) {
+        disk.corrupt(name, |bytes| {
+            let bytes = bytes.iter_mut().skip(50_000).step_by(100_000);
+            bytes.for_each(|byte| *byte ^= 0x40);
+        });
+    }
+    let client = fixture.client(Provider::Tcp).await;
+    assert!(fixture.is_direct(&client, "object").await);
+    let store = fixture.cluster.nodes[&node].disk(DiskId(node)).unwrap();
+    assert!(!store.damaged_keys().is_empty());
+    drop(store);
+    let fallback_bytes = count(&fixture.gateway.counters().direct_fallback_bytes);
+    assert!((MIB..=3 * MIB).contains(&fallback_bytes));
+
+    fixture.cluster.stop_node(node).await;
+    assert!(fixture.is_direct(&client, "object").await);
+    for offset in 1..4 {
+        fixture.cluster.stop_node((node + offset) % 14).await;
+    }
+    fixture.read(&client, "object", 0, OBJECT_BYTES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_node_cannot_write_after_the_call_has_returned() {
+    let fixture = Fixture::start(14, hedge_early).await;
+    for provider in [Provider::Shm, Provider::Tcp] {
+        assert_late_node_cannot_write(&fixture, provider).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_node_cannot_write_after_the_call_was_cancelled() {
+    let fixture = Fixture::start(3, hedge_early).await;
+    let client = fixture.client(Provider::Shm).await;
+    assert!(fixture.is_direct(&client, "object").await);
+    let (pool_bytes, read_delay) = (client.free_bytes(), Duration::from_millis(1500));
+    fixture.set_read_delay(fixture.first_node().await, read_delay);
+    let (buffer, options) = (
+        client.buffer(pool_bytes).await.unwrap(),
+        GetOptions::default(),
+    );
+    let read = client.get_object("bucket", "object", buffer, &options);
+    assert!(timeout(Duration::from_millis(200), read).await.is_err());
+    eventually("the buffer is released", || {
+        client.free_bytes() == pool_bytes
+    })
+    .await;
+    let mut buffer = client.buffer(pool_bytes).await.unwrap();
+    buffer.fill(MARKER);
+    sleep(read_delay).await;
+    assert!(is_marked(&buffer));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_that_cannot_reach_the_nodes_falls_back() {
+    let fixture = Fixture::start(3, |_| {}).await;
+    for node in 0..3 {
+        std::fs::remove_file(fixture.cluster.socket_path(node).with_extension("s3")).unwrap();
+    }
+    let client = fixture.client(Provider::Shm).await;
+    assert!(!fixture.is_direct(&client, "object").await);
+    let counters = fixture.gateway.counters();
+    assert_eq!(count(&counters.direct_fallback_bytes), OBJECT_BYTES);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
+    let cluster = Cluster::start_configured(3, listen_for_clients).await;
+    let endpoint = Endpoint::Shm(cluster.socket_path(0).with_extension("s3"));
+    let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+    let domain =
+        Domain::open(DomainConfig::new(Provider::Shm, "test", handshake_key, MIB)).unwrap();
+    let connect = |ticket: Ticket| {
+        let options = ConnectOptions {
+            private_data: ticket.to_bytes(),
+            ..ConnectOptions::default()
+        };
+        domain.connect(&endpoint, options)
+    };
+    let cluster_key = crate::support::harness::cluster_key();
+    let forged_ticket = Ticket::issue(&[0; 32], 1, u64::MAX);
+    for ticket in [forged_ticket, Ticket::issue(cluster_key.expose(), 1, 1)] {
+        assert!(matches!(connect(ticket).await, Err(ConnectError::Rejected)));
+    }
+    let ticket = Ticket::issue(cluster_key.expose(), 1, u64::MAX);
+    let connection = connect(ticket).await.unwrap();
+    drop(connection.post_send("a request".into()).await.unwrap());
+    eventually("the node disconnects", || !connection.is_connected()).await;
+}
+
+mod verbs {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs an RDMA device: tools/with-rxe"]
+    async fn nodes_deliver_exactly_the_requested_bytes() {
+        let fixture = Fixture::start(3, |_| {}).await;
+        assert_nodes_deliver_all_ranges(&fixture, Provider::Verbs).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs an RDMA device: tools/with-rxe"]
+    async fn late_node_cannot_write_after_the_call_has_returned() {
+        let fixture = Fixture::start(3, hedge_early).await;
+        assert_late_node_cannot_write(&fixture, Provider::Verbs).await;
+    }
+}

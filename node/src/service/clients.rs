@@ -1,0 +1,250 @@
+//! The client listeners, which external clients connect to in order to receive direct reads.
+//!
+//! Clients share no memory, listener or protection domain with the cluster's traffic. A client is
+//! admitted with a gateway's ticket, is granted no memory, and is disconnected if it sends
+//! anything. An `shm` client maps its connection's whole pool, so it gets a private pool, which
+//! only ever holds verified bytes that were ordered for that client.
+
+use super::session::wait_for_stop;
+use crate::StartError;
+use crate::config::NodeConfig;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tenfour_rdma::{
+    AdvertisedEndpoint, ClusterKey, Connection, Domain, DomainConfig, Endpoint, ForeignConfig,
+    ForeignDomain, IncomingConnection, Listener, Pool, Provider, Tunables,
+    all_and_optional_providers,
+};
+use tenfour_types::direct::{Admission, ClientAccess, DC_WRITE_TIMEOUT, Ticket};
+use tenfour_types::limits::SHARD_BYTES_MAX;
+use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
+use tenfour_types::{NodeId, Wire};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// Maximum number of client connections per listener.
+const CONNECTIONS_MAX: usize = 2048;
+/// Maximum number of connections with one ticket: one in use, and one that replaces it.
+const CONNECTIONS_PER_SESSION_MAX: usize = 2;
+/// Maximum number of chunks that are held in memory for one client. This limits the memory that a
+/// stalled client withholds from the others.
+const CHUNKS_PER_CLIENT_MAX: usize = 4;
+const PRIVATE_POOL_BYTES: usize = CHUNKS_PER_CLIENT_MAX * SHARD_BYTES_MAX;
+/// A connection is closed after a whole interval of this length without a delivery.
+const IDLE_INTERVAL: Duration = Duration::from_mins(2);
+/// Interval between checks of whether a disconnected client has released its private pool.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An admitted client.
+pub(super) struct Client {
+    pub(super) connection: Connection,
+    pub(super) chunk_permits: Semaphore,
+    id: u64,
+    was_used: AtomicBool,
+}
+
+/// A node's means of reaching clients.
+pub(super) struct Clients {
+    pub(super) access: ClientAccess,
+    /// Set if the node serves dynamically connected (DC) targets.
+    pub(super) dc_domain: Option<ForeignDomain>,
+    /// Set if the node has client listeners.
+    listener_domain: Option<Domain>,
+    node: NodeId,
+    cluster_key: ClusterKey,
+    private_pool_config: DomainConfig,
+    private_pool_permits: Semaphore,
+    /// The connections of each session, oldest first.
+    sessions: Mutex<HashMap<u64, Vec<Arc<Client>>>>,
+}
+
+impl Clients {
+    /// Registers the memory for clients, and binds the listeners. Without `client_listen` and
+    /// `client_dc_bytes`, does neither.
+    pub(super) async fn open(config: &NodeConfig) -> Result<(Self, Vec<Listener>), StartError> {
+        let (providers, optional_providers) = all_and_optional_providers(&config.client_listen);
+        let private_bytes = if providers.contains(&Provider::Shm) {
+            config.client_bytes / 2
+        } else {
+            0
+        };
+        let domain_config = |providers, pool_bytes| DomainConfig {
+            tunables: config.tunables.clone(),
+            ..DomainConfig::with_providers(
+                providers,
+                &format!("node-{}-clients", config.node.0),
+                ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY),
+                pool_bytes,
+            )
+        };
+        let (mut listener_domain, mut listeners) = (None, Vec::new());
+        if !providers.is_empty() {
+            let shared_config = domain_config(providers, config.client_bytes - private_bytes);
+            let domain = Domain::open_with_fallback(shared_config, &optional_providers)?;
+            listeners = domain
+                .listen_all(&config.client_listen)
+                .await
+                .map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
+            listener_domain = Some(domain);
+        }
+        let endpoints: Vec<Endpoint> = listeners.iter().map(Listener::local_endpoint).collect();
+        let dc_domain = open_dc_domain(config, &endpoints)?;
+        let advertise = |endpoint| AdvertisedEndpoint::local(endpoint).to_string();
+        let clients = Self {
+            access: ClientAccess {
+                endpoints: endpoints.into_iter().map(advertise).collect(),
+                serves_dc_targets: dc_domain.is_some(),
+            },
+            dc_domain,
+            listener_domain,
+            node: config.node,
+            cluster_key: config.cluster_key.clone(),
+            private_pool_config: domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
+            private_pool_permits: Semaphore::new(private_bytes / PRIVATE_POOL_BYTES),
+            sessions: Mutex::default(),
+        };
+        Ok((clients, listeners))
+    }
+
+    /// Returns the pool into which chunks for connected clients are read. No client can map it.
+    pub(super) fn shared_pool(&self) -> Option<&Pool> {
+        self.listener_domain.as_ref().map(Domain::pool)
+    }
+
+    /// Returns a session's connection for a delivery.
+    pub(super) fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
+        let sessions = self.sessions.lock();
+        let mut clients = sessions.get(&session)?.iter();
+        let client = clients.find(|client| client.id == connection_id)?;
+        client.was_used.store(true, Ordering::Relaxed);
+        Some(client.clone())
+    }
+
+    /// Serves a listener until the node stops.
+    pub(super) async fn accept_loop(
+        self: Arc<Self>,
+        mut listener: Listener,
+        mut stop_receiver: watch::Receiver<bool>,
+    ) {
+        let mut connections = JoinSet::new();
+        loop {
+            let incoming = tokio::select! {
+                Ok(incoming) = listener.accept() => incoming,
+                Some(_) = connections.join_next() => continue,
+                () = wait_for_stop(&mut stop_receiver) => break,
+            };
+            if connections.len() < CONNECTIONS_MAX {
+                connections.spawn(self.clone().serve(incoming));
+            }
+        }
+        connections.shutdown().await;
+        self.sessions.lock().clear();
+    }
+
+    async fn serve(self: Arc<Self>, incoming: IncomingConnection) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now_s = now.unwrap_or_default().as_secs();
+        let Some(ticket) = Ticket::from_bytes(incoming.private_data())
+            .ok()
+            .filter(|ticket| ticket.is_valid(self.cluster_key.expose(), now_s))
+        else {
+            tracing::debug!("rejected a client whose ticket is invalid or has expired");
+            return incoming.reject().await;
+        };
+        if incoming.provider() != Provider::Shm {
+            if let Some(domain) = &self.listener_domain {
+                self.hold_connection(incoming, domain, ticket.session).await;
+            }
+            return;
+        }
+        let private_pool = self
+            .private_pool_permits
+            .try_acquire()
+            .ok()
+            .and_then(|permit| {
+                Some((permit, Domain::open(self.private_pool_config.clone()).ok()?))
+            });
+        let Some((_permit, domain)) = private_pool else {
+            tracing::debug!("rejected an shm client: no memory is left for its private pool");
+            return incoming.reject().await;
+        };
+        self.hold_connection(incoming, &domain, ticket.session)
+            .await;
+        // The pool counts against the budget for as long as the client may be reading from it.
+        while domain.pool().free_bytes() < domain.pool().capacity_bytes() {
+            sleep(RELEASE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Accepts a connection, and keeps it available for deliveries until it ends or is idle.
+    async fn hold_connection(&self, incoming: IncomingConnection, domain: &Domain, session: u64) {
+        let admission = Admission {
+            node: self.node,
+            connection: rand::random(),
+        };
+        let connection = match incoming.accept_into(domain, admission.to_bytes()).await {
+            Ok(connection) => connection,
+            Err(error) => return tracing::debug!(%error, "failed to accept a client's connection"),
+        };
+        let client = Arc::new(Client {
+            connection,
+            chunk_permits: Semaphore::new(CHUNKS_PER_CLIENT_MAX),
+            id: admission.connection,
+            was_used: AtomicBool::new(false),
+        });
+        let replaced_client = {
+            let mut sessions = self.sessions.lock();
+            let clients = sessions.entry(session).or_default();
+            clients.push(client.clone());
+            (clients.len() > CONNECTIONS_PER_SESSION_MAX).then(|| clients.remove(0))
+        };
+        if let Some(replaced_client) = replaced_client {
+            replaced_client.connection.close().await;
+        }
+        loop {
+            tokio::select! {
+                _ = client.connection.recv() => break,
+                () = sleep(IDLE_INTERVAL) => if !client.was_used.swap(false, Ordering::Relaxed) {
+                    break;
+                },
+            }
+        }
+        self.forget(session, client.id);
+        client.connection.close().await;
+    }
+
+    fn forget(&self, session: u64, connection_id: u64) {
+        let mut sessions = self.sessions.lock();
+        if let Some(clients) = sessions.get_mut(&session) {
+            clients.retain(|client| client.id != connection_id);
+            if clients.is_empty() {
+                sessions.remove(&session);
+            }
+        }
+    }
+}
+
+/// Opens the device that writes to DC targets: that of the first `verbs` listener, if there is one.
+fn open_dc_domain(
+    config: &NodeConfig,
+    endpoints: &[Endpoint],
+) -> Result<Option<ForeignDomain>, StartError> {
+    if config.client_dc_bytes == 0 {
+        return Ok(None);
+    }
+    let is_verbs = |endpoint: &&Endpoint| endpoint.provider() == Provider::Verbs;
+    let domain = ForeignDomain::open(ForeignConfig {
+        name: format!("node-{}-tokens", config.node.0),
+        pool_bytes: config.client_dc_bytes,
+        address: endpoints.iter().filter(is_verbs).find_map(Endpoint::ip),
+        tunables: Tunables {
+            operation_timeout: DC_WRITE_TIMEOUT,
+            ..config.tunables.clone()
+        },
+    })?;
+    Ok(Some(domain))
+}

@@ -1,0 +1,279 @@
+//! Executes a gateway's orders to deliver chunks to clients (`tenfour_types::direct`).
+//!
+//! Invariant: a client receives exactly the ordered bytes, and only after the blocks that hold them
+//! have been verified against the digest in the order.
+
+use super::NodeState;
+use crate::store::{FetchRange, FetchedBlocks, ReadOptions, ShardKey, fetch_buffer_bytes};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_erasure::geometry::whole_blocks;
+use tenfour_erasure::{crc64, crc64_of_blocks};
+use tenfour_rdma::{
+    Buffer, Connection, DynamicTarget, ForeignPair, Frozen, Pool, Provider, Remote, RemoteAddress,
+};
+use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::direct::{
+    DC_WRITE_TIMEOUT, DcMemory, Delivery, DeliveryError, Destination, DigestKind, READY_LEASE,
+};
+use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MAX};
+use tenfour_types::native::crc64_digest;
+use tenfour_types::shard_service::{FromNode, ShardError};
+use tenfour_types::{Scaled, Wire};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// Maximum number of deliveries in progress for one gateway. Further ones are rejected.
+const DELIVERIES_MAX: usize = 1024;
+/// How long a delivery waits for memory. By then, the gateway has sent the chunk itself.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The digest of a delivered chunk.
+type DeliveryResult = Result<[u8; 32], DeliveryError>;
+
+/// A chunk that has been read and verified.
+struct VerifiedChunk {
+    data: Frozen,
+    digest: [u8; 32],
+}
+
+/// The deliveries that one gateway has ordered. Each runs in a task of its own.
+pub(super) struct Deliveries {
+    node_state: Arc<NodeState>,
+    gateway: Connection,
+    permits: Arc<Semaphore>,
+    /// The deliveries to DC targets that are ready, by request id. Each waits for the id of its
+    /// `StartWrite` request.
+    ready_deliveries: Mutex<HashMap<u32, oneshot::Sender<u32>>>,
+}
+
+impl Deliveries {
+    pub(super) fn new(node_state: Arc<NodeState>, gateway: Connection) -> Arc<Self> {
+        Arc::new(Self {
+            node_state,
+            gateway,
+            permits: Arc::new(Semaphore::new(DELIVERIES_MAX)),
+            ready_deliveries: Mutex::default(),
+        })
+    }
+
+    pub(super) async fn start(self: &Arc<Self>, request: u32, delivery: Delivery) {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
+            return self
+                .respond(request, Err(ShardError::Overloaded.into()))
+                .await;
+        };
+        let deliveries = self.clone();
+        tokio::spawn(async move {
+            match delivery.destination {
+                Destination::Connection {
+                    session,
+                    connection,
+                    remote,
+                } => {
+                    let write = deliveries.write_to_client(&delivery, session, connection, remote);
+                    deliveries.respond(request, write.await).await;
+                }
+                Destination::DcTarget(memory) => {
+                    Box::pin(deliveries.write_to_dc_target(request, &delivery, memory)).await;
+                }
+            }
+            drop(permit);
+        });
+    }
+
+    /// Lets the delivery with the request id `prepared` write its chunk.
+    pub(super) async fn start_write(&self, request: u32, prepared: u32) {
+        let sender = self.ready_deliveries.lock().remove(&prepared);
+        if sender.is_none_or(|sender| sender.send(request).is_err()) {
+            self.respond(request, Err(DeliveryError::Expired)).await;
+        }
+    }
+
+    async fn respond(&self, request: u32, result: DeliveryResult) {
+        let message = FromNode::Delivered { request, result }.to_bytes();
+        // The gateway's session notices a failed connection.
+        let _ = self.gateway.post_send(message.into()).await;
+    }
+
+    async fn write_to_client(
+        &self,
+        delivery: &Delivery,
+        session: u64,
+        connection_id: u64,
+        destination: Remote,
+    ) -> DeliveryResult {
+        let clients = self.node_state.clients.get();
+        let (client, pool) = clients
+            .and_then(|clients| {
+                clients
+                    .find(session, connection_id)
+                    .zip(clients.shared_pool())
+            })
+            .ok_or(DeliveryError::NotConnected)?;
+        let _permit = acquire_in_time(client.chunk_permits.acquire()).await?;
+        let connection = &client.connection;
+        if !connection.is_connected() {
+            return Err(DeliveryError::NotConnected);
+        }
+        let chunk = match connection.provider() {
+            Provider::Shm => self.read(delivery, pool, Some(connection.pool())).await?,
+            Provider::Tcp | Provider::Verbs => self.read(delivery, connection.pool(), None).await?,
+        };
+        let write_result = connection.write(chunk.data, destination, None).await;
+        write_result.map_err(|_| DeliveryError::WriteFailed)?;
+        Ok(chunk.digest)
+    }
+
+    /// Reports that the chunk is ready, and writes it if the gateway confirms within `READY_LEASE`.
+    /// The gateway relies on this lease to know when a silent node can no longer write.
+    async fn write_to_dc_target(&self, request: u32, delivery: &Delivery, memory: DcMemory) {
+        let (queue_pair, chunk) = match self.prepare_dc_write(delivery, memory).await {
+            Ok(prepared) => prepared,
+            Err(error) => return self.respond(request, Err(error)).await,
+        };
+        let (sender, receiver) = oneshot::channel();
+        let lease_end = Instant::now() + READY_LEASE.scaled();
+        self.ready_deliveries.lock().insert(request, sender);
+        self.respond(request, Ok(chunk.digest)).await;
+        let confirmation = timeout_at(lease_end, receiver).await;
+        self.ready_deliveries.lock().remove(&request);
+        let Ok(Ok(write_request)) = confirmation else {
+            return;
+        };
+        // A process that was paused finds the confirmation before its timer.
+        if Instant::now() >= lease_end {
+            return self
+                .respond(write_request, Err(DeliveryError::Expired))
+                .await;
+        }
+        let destination = RemoteAddress {
+            address: memory.address,
+            key: memory.remote_key,
+        };
+        let write = async {
+            let mut completion = queue_pair.post_write(chunk.data, destination, None).await?;
+            completion.wait().await
+        };
+        let result = match timeout(DC_WRITE_TIMEOUT.scaled(), write).await {
+            Ok(Ok(())) => Ok(chunk.digest),
+            Ok(Err(_)) | Err(_) => {
+                queue_pair.close();
+                Err(DeliveryError::WriteFailed)
+            }
+        };
+        self.respond(write_request, result).await;
+    }
+
+    async fn prepare_dc_write(
+        &self,
+        delivery: &Delivery,
+        memory: DcMemory,
+    ) -> Result<(ForeignPair, VerifiedChunk), DeliveryError> {
+        let clients = self.node_state.clients.get();
+        let domain = clients
+            .and_then(|clients| clients.dc_domain.as_ref())
+            .ok_or(DeliveryError::NotConnected)?;
+        let target = DynamicTarget {
+            number: memory.target_number,
+            key: memory.access_key,
+            gid: memory.gid,
+            lid: memory.lid,
+        };
+        let queue_pair = domain.connect_dc_target(&target).await.map_err(|error| {
+            tracing::debug!(%error, "failed to reach a client's DC target");
+            DeliveryError::NotConnected
+        })?;
+        Ok((queue_pair, self.read(delivery, domain.pool(), None).await?))
+    }
+
+    /// Reads the chunk's blocks into `pool` and verifies them. If there is a `private_pool`, copies
+    /// the chunk there: the blocks may also hold bytes that the client must not see.
+    async fn read(
+        &self,
+        delivery: &Delivery,
+        pool: &Pool,
+        private_pool: Option<&Pool>,
+    ) -> Result<VerifiedChunk, ShardError> {
+        let Delivery {
+            shard, digest_kind, ..
+        } = *delivery;
+        let (start, shard_bytes) = (delivery.offset as usize, delivery.shard_bytes as usize);
+        let range = start..start + delivery.bytes as usize;
+        if range.is_empty() || range.end > shard_bytes || shard_bytes > SHARD_BYTES_MAX {
+            return Err(ShardError::Malformed);
+        }
+        let store = self.node_state.disk(shard.disk);
+        let store = store.ok_or_else(|| self.node_state.unavailable_error(shard.disk))?;
+        if !self.node_state.epoch_check.can_serve_reads(shard.disk) {
+            return Err(ShardError::DiskOut);
+        }
+        let private_buffer = match private_pool {
+            Some(private_pool) => Some(acquire_in_time(private_pool.lease(range.len())).await?),
+            None => None,
+        };
+        let block_range = whole_blocks(range.clone(), shard_bytes);
+        let memory = acquire_in_time(pool.lease(fetch_buffer_bytes(block_range.len()))).await?;
+        let fetch_range = FetchRange {
+            key: ShardKey::from(&shard),
+            offset: block_range.start as u32,
+            bytes: block_range.len() as u32,
+        };
+        let options = ReadOptions {
+            skip_verification: is_planted(Bug::DirectReadUnverified),
+            is_background: false,
+        };
+        let (sender, receiver) = oneshot::channel();
+        // Hash and copy on the disk's reader thread: the bytes are in its CPU's cache, and the node
+        // has one such thread per disk but only one for all connections.
+        let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
+            let chunk = result.map_err(|(_, error)| error).and_then(|blocks| {
+                extract_chunk(blocks, range, digest_kind, private_buffer).ok_or(ShardError::Disk)
+            });
+            drop(sender.send(chunk));
+        };
+        store.fetch_with(options, fetch_range, memory, Box::new(on_done));
+        receiver.await.unwrap_or(Err(ShardError::DiskOut))
+    }
+}
+
+async fn acquire_in_time<T, E>(
+    acquisition: impl Future<Output = Result<T, E>>,
+) -> Result<T, ShardError> {
+    let result = timeout(MEMORY_TIMEOUT.scaled(), acquisition).await;
+    result
+        .ok()
+        .and_then(Result::ok)
+        .ok_or(ShardError::Overloaded)
+}
+
+/// Cuts the payload's `range` out of the blocks that cover it.
+fn extract_chunk(
+    blocks: FetchedBlocks<Buffer>,
+    range: Range<usize>,
+    digest_kind: DigestKind,
+    private_buffer: Option<Buffer>,
+) -> Option<VerifiedChunk> {
+    let start = blocks.range.start + range.start % CRC_BLOCK_BYTES;
+    let data = blocks.memory.freeze().slice(start..start + range.len())?;
+    let digest = match digest_kind {
+        DigestKind::Blake3 => *blake3::hash(&data).as_bytes(),
+        DigestKind::Crc64 if data.len() == blocks.range.len() => {
+            let block_indexes = range.start / CRC_BLOCK_BYTES..range.end.div_ceil(CRC_BLOCK_BYTES);
+            let block_sums = blocks.table.block_sums.get(block_indexes)?;
+            crc64_digest(crc64_of_blocks(block_sums, data.len())?)
+        }
+        DigestKind::Crc64 => crc64_digest(crc64(&data)),
+    };
+    let data = match private_buffer {
+        Some(mut buffer) => {
+            buffer.copy_from_slice(&data);
+            buffer.freeze()
+        }
+        None => data,
+    };
+    Some(VerifiedChunk { data, digest })
+}

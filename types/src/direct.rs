@@ -1,0 +1,191 @@
+//! Direct reads: nodes write an object's bytes into the client's memory, on a gateway's order.
+//!
+//! The unit is a *chunk*: the requested bytes that one data shard holds. This module has the types
+//! that the native protocol ([`crate::native`]) and the shard service ([`crate::shard_service`])
+//! carry for direct reads. `docs/PROTOCOL.md`, section "Direct reads", describes the message flow.
+
+use crate::shard_service::{ShardError, ShardRef};
+use crate::{NodeId, Remote, Wire};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// How long after reporting that a chunk is ready a node may start to write it to a DC target.
+pub const READY_LEASE: Duration = Duration::from_secs(1);
+/// Time after which a node aborts a write to a DC target.
+pub const DC_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of endpoints of one node that a gateway passes on to a client.
+pub const NODE_ENDPOINTS_MAX: usize = 16;
+
+const TICKET_CONTEXT: &str = "tenfour direct read ticket v1";
+
+/// Admits a client to the nodes' client listeners. It allows nothing else: a node accepts no
+/// requests there, and sends only what a gateway orders for the ticket's session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Ticket {
+    /// Random id of the client's session with its gateway.
+    pub session: u64,
+    /// Seconds since the Unix epoch.
+    pub expires_s: u64,
+    mac: [u8; 32],
+}
+
+impl Wire for Ticket {
+    const NAME: &'static str = "direct read ticket";
+}
+
+impl Ticket {
+    pub fn issue(cluster_key: &[u8; 32], session: u64, expires_s: u64) -> Self {
+        let mac = blake3::Hasher::new_keyed(&blake3::derive_key(TICKET_CONTEXT, cluster_key))
+            .update(&session.to_le_bytes())
+            .update(&expires_s.to_le_bytes())
+            .finalize();
+        Self {
+            session,
+            expires_s,
+            mac: *mac.as_bytes(),
+        }
+    }
+
+    /// Whether a holder of `cluster_key` issued the ticket, and it has not expired.
+    pub fn is_valid(&self, cluster_key: &[u8; 32], now_s: u64) -> bool {
+        let expected = Self::issue(cluster_key, self.session, self.expires_s);
+        // `Hash` compares in constant time.
+        blake3::Hash::from_bytes(self.mac) == expected.mac && now_s < self.expires_s
+    }
+}
+
+/// A node's response to a valid [`Ticket`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Admission {
+    pub node: NodeId,
+    /// Random id of the connection. The client names it to the gateway in an authenticated
+    /// message, so nothing is ever sent to someone who merely replays the ticket.
+    pub connection: u64,
+}
+
+impl Wire for Admission {
+    const NAME: &'static str = "direct read admission";
+}
+
+/// A gateway's offer of direct reads to a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Offer {
+    pub ticket: Ticket,
+    /// Shorter ranges always pass through the gateway.
+    pub min_bytes: u64,
+}
+
+/// How a node can reach clients.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ClientAccess {
+    /// The advertised endpoints of the node's client listeners.
+    pub endpoints: Vec<String>,
+    /// Whether the node writes to dynamically connected (DC) targets.
+    pub serves_dc_targets: bool,
+}
+
+/// A range of the client's buffer, and the process that will write it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Chunk {
+    /// Offset from the start of the requested range.
+    pub offset: u64,
+    pub bytes: u32,
+    /// `None` if the gateway writes the chunk.
+    pub node: Option<NodeId>,
+}
+
+/// The client's grant for one [`Chunk`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ChunkGrant {
+    /// A grant on the connection to the gateway.
+    Gateway(Remote),
+    /// A grant on the connection to the chunk's node.
+    Node { connection: u64, remote: Remote },
+}
+
+/// The algorithm of the digest that a node reports for a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum DigestKind {
+    Blake3,
+    /// A [`crate::native::crc64_digest`].
+    Crc64,
+}
+
+/// A gateway's order to a node: verify these bytes, and write them to a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Delivery {
+    pub shard: ShardRef,
+    /// Length of the shard's whole payload.
+    pub shard_bytes: u32,
+    /// Offset of the chunk in the payload. Unlike a fetch, a chunk need not be aligned.
+    pub offset: u32,
+    pub bytes: u32,
+    pub destination: Destination,
+    pub digest_kind: DigestKind,
+}
+
+/// The client memory that receives a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Destination {
+    /// A grant of a native client, which revokes it if the node is late.
+    Connection {
+        session: u64,
+        connection: u64,
+        remote: Remote,
+    },
+    /// Memory behind a DC target. Its key cannot be revoked, so the node only reports that it is
+    /// ready, and writes after [`crate::shard_service::ToNode::StartWrite`].
+    DcTarget(DcMemory),
+}
+
+/// The address of memory behind a DC target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DcMemory {
+    pub target_number: u32,
+    pub access_key: u64,
+    pub gid: Option<[u8; 16]>,
+    pub lid: u16,
+    pub address: u64,
+    pub remote_key: u32,
+}
+
+/// Why a node did not deliver a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum DeliveryError {
+    #[error(transparent)]
+    Shard(#[from] ShardError),
+    #[error("the node has no connection to the client")]
+    NotConnected,
+    #[error("the write to the client failed")]
+    WriteFailed,
+    #[error("the order to write arrived after the node had discarded the chunk")]
+    Expired,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticket_is_valid_only_unchanged_unexpired_and_in_its_cluster() {
+        let ticket = Ticket::issue(&[1; 32], 7, 100);
+        assert!(ticket.is_valid(&[1; 32], 99));
+        assert!(!ticket.is_valid(&[1; 32], 100));
+        assert!(!ticket.is_valid(&[2; 32], 99));
+        let (session, expires_s) = (8, 101);
+        assert!(!Ticket { session, ..ticket }.is_valid(&[1; 32], 99));
+        assert!(
+            !Ticket {
+                expires_s,
+                ..ticket
+            }
+            .is_valid(&[1; 32], 99)
+        );
+    }
+
+    #[test]
+    fn largest_ticket_fits_into_the_private_data_of_a_connection() {
+        let ticket = Ticket::issue(&[1; 32], u64::MAX, u64::MAX);
+        assert!(ticket.to_bytes().len() <= 56);
+    }
+}
