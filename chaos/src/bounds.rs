@@ -72,6 +72,7 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
         lifecycle_day: None,
         encrypt: false,
         backup_interval: BACKUP_INTERVAL,
+        is_plaintext: false,
     };
     let mut cluster = Cluster::start(dir.path(), &options).await?;
     let result = measure(&cluster, arguments.objects).await;

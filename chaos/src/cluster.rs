@@ -53,6 +53,8 @@ pub struct ClusterOptions {
     pub encrypt: bool,
     /// Interval between metadata backups.
     pub backup_interval: &'static str,
+    /// Whether TCP connections between network namespaces are left unencrypted.
+    pub is_plaintext: bool,
 }
 
 impl ClusterOptions {
@@ -75,6 +77,10 @@ pub struct Cluster {
     pub http_endpoints: Vec<String>,
     /// S3 RDMA endpoints, one per gateway, alternating between TCP and shared memory.
     pub rdma_endpoints: Vec<String>,
+    /// Each gateway's RDMA endpoint over TCP.
+    pub tcp_endpoints: Vec<String>,
+    /// Each gateway's RDMA endpoint over shared memory.
+    pub shm_endpoints: Vec<String>,
     /// Names of all processes.
     pub process_names: Vec<String>,
     /// The network used to inject partitions; `None` unless the cluster is isolated.
@@ -105,7 +111,13 @@ impl Cluster {
         let s3_port = first_free_port(2 * options.gateways)?;
         let rdma_port = s3_port + options.gateways;
         let mut command = Command::new(&options.program);
-        command.args(["up", "--end-with-stdin", "--segment", "8MiB"]);
+        command.args([
+            "up",
+            "--end-with-stdin",
+            "--direct-reads",
+            "--segment",
+            "8MiB",
+        ]);
         command
             .args(["--metadata-backup-every", options.backup_interval, "--data"])
             .arg(&data_dir)
@@ -120,6 +132,9 @@ impl Cluster {
         }
         if options.encrypt {
             command.arg("--encrypt");
+        }
+        if options.is_plaintext {
+            command.args(["--wire-encryption", "never"]);
         }
         // The default depends on the machine, whereas the memory limit of `resources` is fixed.
         command.args(["--cache", if options.cache { "256MiB" } else { "0" }]);
@@ -211,6 +226,8 @@ impl Cluster {
             dir: data_dir,
             http_endpoints,
             rdma_endpoints,
+            tcp_endpoints,
+            shm_endpoints,
             process_names: all_process_names,
             network,
             next_start_dir,

@@ -15,6 +15,7 @@
 pub mod bounds;
 pub mod checks;
 pub mod cluster;
+pub mod direct_reads;
 pub mod faults;
 pub mod hosts;
 pub mod html;

@@ -9,7 +9,7 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use tenfour_chaos::load::{expiry, history};
-use tenfour_chaos::{bounds, checks, hosts, net, run, split};
+use tenfour_chaos::{bounds, checks, direct_reads, hosts, net, run, split};
 
 #[derive(Parser)]
 #[command(
@@ -32,6 +32,11 @@ enum Command {
     Split(split::SplitArguments),
     /// Kill and wipe the hosts of a three-host cluster under load, and grow it to five.
     Hosts(hosts::HostsArguments),
+    /// Compare direct reads with reads through the gateway: rate, CPU time and traffic.
+    DirectReads(direct_reads::DirectReadsArguments),
+    /// Internal: a client process of `direct-reads`.
+    #[command(hide = true)]
+    DirectReadsClient(direct_reads::ClientArguments),
     /// Re-check the history of an earlier run.
     Check {
         /// The run's `history.jsonl`.
@@ -51,6 +56,11 @@ fn main() -> ExitCode {
             net::enter_namespaces().err()
         }
         Command::Hosts(_) => net::enter_namespaces().err(),
+        Command::DirectReads(arguments)
+            if arguments.transports.iter().any(|name| name == "tcp") =>
+        {
+            net::enter_namespaces().err()
+        }
         _ => None,
     };
     let result = tokio::runtime::Runtime::new()
@@ -73,6 +83,8 @@ async fn execute(command: Command, namespace_error: Option<anyhow::Error>) -> Re
         Command::Bounds(arguments) => bounds::run(arguments).await,
         Command::Hosts(arguments) => hosts::run(arguments, namespace_error).await,
         Command::Split(arguments) => split::run(arguments).await,
+        Command::DirectReads(arguments) => direct_reads::run(arguments, namespace_error).await,
+        Command::DirectReadsClient(arguments) => direct_reads::run_client(arguments).await,
         Command::Check { history } => {
             let mut history = history::load(&history)?;
             history.extend(expiry::possible_expirations(&history, true));

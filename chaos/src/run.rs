@@ -13,6 +13,7 @@ use crate::checks::replicas::ElectionMonitor;
 use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICA_COUNT};
 use crate::faults::proxy::Proxy;
 use crate::faults::{inject_faults, is_mounted, wait_for_processes};
+use crate::load::direct::DirectReader;
 use crate::load::endpoint::{BUCKET, Endpoint};
 use crate::load::handles;
 use crate::load::history::{Record, save};
@@ -254,9 +255,9 @@ async fn run_cluster(
         is_isolated: kinds.iter().any(|kind| kind.needs_namespaces()),
         cache: true,
         lifecycle_day: None,
-        // Odd seeds run with encryption.
-        encrypt: seed % 2 == 1,
+        encrypt: encrypts_objects(seed),
         backup_interval: BACKUP_INTERVAL,
+        is_plaintext: false,
     };
     let mut cluster = Cluster::start(dir, &options).await?;
     let (journal, start_unix_time) = (
@@ -288,6 +289,11 @@ async fn run_cluster(
         report.disk_report = disk_report;
     }
     Ok(report)
+}
+
+/// Odd seeds run with encryption, and therefore without direct reads.
+fn encrypts_objects(seed: u64) -> bool {
+    seed % 2 == 1
 }
 
 fn save_faults(path: &Path, report: &RunReport) -> Result<()> {
@@ -336,6 +342,14 @@ async fn run_workload(
     VersionedBucket::create(http_endpoint).await?;
     let version_registry = VersionRegistry::default();
     let endpoints = open_endpoints(cluster, &version_registry).await?;
+    let mut direct_readers = Vec::new();
+    for endpoint in cluster
+        .rdma_endpoints
+        .iter()
+        .filter(|_| !encrypts_objects(seed))
+    {
+        direct_readers.push(DirectReader::prepare(endpoint, seed).await?);
+    }
     let (process_count, initial_usage) =
         (cluster.pids().len(), resources::usage_by_process(cluster));
     let deadline = Instant::now() + load_duration;
@@ -347,6 +361,10 @@ async fn run_workload(
         workers.spawn_local(
             Worker::new(client_id, endpoint.clone(), journal.clone(), seed).run(deadline),
         );
+    }
+    let mut direct_reads = JoinSet::new();
+    for reader in direct_readers {
+        direct_reads.spawn_local(reader.run(deadline));
     }
     let mut proxies = Vec::new();
     for (gateway_number, address) in (1..).zip(&cluster.http_endpoints) {
@@ -457,6 +475,7 @@ async fn run_workload(
         handle_report.failures.len()
     );
     violations.extend(handle_report.into_violations(!faults.is_empty()));
+    violations.extend(direct_reads.join_all().await.into_iter().flatten());
     if let Err(error) = &restart_result {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }

@@ -22,7 +22,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// and links never corrupt data, so in a simulation this message indicates a bug.
 const CORRUPTION_LOG: &str = "shards arrived damaged but are intact";
 
-const SCENARIOS: [BugScenario; 19] = [
+const SCENARIOS: [BugScenario; 21] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --faults blackout",
@@ -145,6 +145,20 @@ const SCENARIOS: [BugScenario; 19] = [
         Bug::HandleOutlivesRight,
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
+    ),
+    // Most stored bytes belong to the objects that are read directly.
+    (
+        Bug::DirectReadUnverified,
+        "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
+         flip-bits@4:50+10,flip-bits@5:60+10,flip-bits@6:70+10,flip-bits@7:80+10",
+        &["I3"],
+    ),
+    // Nodes are paused with orders in their sockets, and execute them after the read has returned.
+    (
+        Bug::DirectGrantNotRevoked,
+        "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
+         pause@4:200+900,pause@5:200+900",
+        &["I14"],
     ),
 ];
 

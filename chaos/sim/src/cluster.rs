@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
 const PORT: u16 = 9000;
-/// The port on which gateways serve the native protocol.
+/// The port on which gateways, and with direct reads also nodes, serve native clients.
 const RDMA_PORT: u16 = 9100;
 /// File with the `[cluster]` section that all configurations share.
 const CLUSTER_SECTION_FILE: &str = "/common/cluster.toml";
@@ -52,6 +52,7 @@ pub struct ClusterSize {
 /// The cluster's machines, numbered from 1.
 pub struct Cluster {
     size: ClusterSize,
+    direct_reads: bool,
     /// The `[cluster]` section of every configuration file.
     section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
@@ -60,7 +61,11 @@ pub struct Cluster {
 
 impl Cluster {
     /// Writes each machine's configuration, and starts the servers as `tenfour up` does.
-    pub async fn start(size: ClusterSize, time_scale: TimeScale) -> Result<(Self, Metadata)> {
+    pub async fn start(
+        size: ClusterSize,
+        time_scale: TimeScale,
+        direct_reads: bool,
+    ) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
         let credentials = Credentials {
@@ -82,6 +87,7 @@ impl Cluster {
         write_private_text(Path::new(CLUSTER_SECTION_FILE), &section)?;
         let cluster = Self {
             size,
+            direct_reads,
             section,
             stopped_machines: RefCell::default(),
         };
@@ -310,9 +316,16 @@ impl Cluster {
                 address(machine, RDMA_PORT)
             ),
         };
+        let client_endpoint = format!("[\"tcp:{}\"]", address(machine, RDMA_PORT));
+        let client_options = match self.role(machine) {
+            Role::Node if self.direct_reads => {
+                format!("client_listen = {client_endpoint}\nclient_memory = \"16MiB\"\n")
+            }
+            _ => String::new(),
+        };
         write_private_text(
             &self.config_file(machine),
-            &format!("{role_section}{}", self.section),
+            &format!("{client_options}{role_section}{}", self.section),
         )
     }
 }

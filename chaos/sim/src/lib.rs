@@ -66,6 +66,9 @@ struct Arguments {
     /// Use only the unversioned bucket.
     #[arg(long)]
     plain: bool,
+    /// Open the nodes' client ports, and add a native client whose reads the nodes deliver.
+    #[arg(long)]
+    direct_reads: bool,
     /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`,
     /// `throttle` and `raft-panic`]. An entry KIND@MACHINE:START+DURATION (times in milliseconds),
     /// such as `kill@18:500+200`, injects the same fault with every seed.

@@ -16,6 +16,7 @@ use tenfour_chaos::checks::convergence::{REPAIR_TIMEOUT, converge, convergence_v
 use tenfour_chaos::checks::disks;
 use tenfour_chaos::checks::replicas::ElectionMonitor;
 use tenfour_chaos::checks::{self, Violation};
+use tenfour_chaos::load::direct::DirectReader;
 use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
 use tenfour_chaos::load::expiry;
 use tenfour_chaos::load::handles;
@@ -44,6 +45,7 @@ pub struct RunOptions {
     pub bytes_max: u64,
     /// Whether clients also use a versioned bucket.
     pub use_versioned_bucket: bool,
+    pub direct_reads: bool,
     pub faults: FaultSpec,
     /// Factor applied to the servers' timeouts and delays.
     pub time_scale: TimeScale,
@@ -78,12 +80,20 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
 }
 
 async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
-    let (cluster, metadata) = Cluster::start(options.size, options.time_scale).await?;
+    let (cluster, metadata) =
+        Cluster::start(options.size, options.time_scale, options.direct_reads).await?;
     let cluster = Rc::new(cluster);
     let exits = Rc::new(RefCell::new(Vec::new()));
     let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&exits));
     tokio::task::spawn_local(async move { supervised_cluster.supervise(&supervisor_exits).await });
     let endpoints = open_endpoints(&cluster, options.use_versioned_bucket).await?;
+    let mut direct_reader = None;
+    if options.direct_reads {
+        // The first gateway encrypts objects, which rules out direct reads.
+        let endpoint = cluster.rdma_endpoints().into_iter().nth(1);
+        let endpoint = endpoint.context("--direct-reads needs at least two gateways")?;
+        direct_reader = Some(DirectReader::prepare(&endpoint, seed).await?);
+    }
     kernel::trace_message("the cluster is up; starting the load");
     let (journal, load_start) = (Journal::default(), Instant::now());
     let mut workers = JoinSet::new();
@@ -96,6 +106,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         workers.spawn_local(worker.run(load_start + options.load_duration));
     }
     let load_end = load_start + options.load_duration;
+    let direct_reads = direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
     // Test lifecycle expiry only if the load lasts long enough for objects to expire.
     let is_expiry_enabled =
         options.use_versioned_bucket && options.load_duration >= 2 * expiry::DAY;
@@ -167,6 +178,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     violations.extend(election_task.await?.violations);
     for report in handle_reports {
         violations.extend(report.into_violations(!faults.is_empty()));
+    }
+    if let Some(direct_reads) = direct_reads {
+        violations.extend(direct_reads.await?);
     }
     violations.extend(
         injection_errors

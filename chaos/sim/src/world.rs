@@ -71,6 +71,9 @@ impl SeedProcess {
             &arguments.bytes_max.to_string(),
         ]);
         command.args(["--timeout-scale", &arguments.timeout_scale.to_string()]);
+        if arguments.direct_reads {
+            command.arg("--direct-reads");
+        }
         if arguments.plain {
             command.arg("--plain");
         }
@@ -138,6 +141,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         clients_per_gateway: arguments.clients.into(),
         bytes_max: arguments.bytes_max.0,
         use_versioned_bucket: !arguments.plain,
+        direct_reads: arguments.direct_reads,
         faults: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
@@ -240,6 +244,9 @@ fn format_summary(
         arguments.gateways, arguments.clients
     );
     let _ = write!(options, " --bytes-max {}", arguments.bytes_max);
+    if arguments.direct_reads {
+        options += " --direct-reads";
+    }
     let _ = write!(options, "{}", if arguments.plain { " --plain" } else { "" });
     let _ = write!(options, " --timeout-scale {}", arguments.timeout_scale);
     if let Some(bug) = arguments.bug {

@@ -1,5 +1,6 @@
 //! The clients of a run: their workloads, endpoints and history.
 
+pub mod direct;
 pub mod endpoint;
 pub mod expiry;
 pub mod handles;

@@ -91,6 +91,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         lifecycle_day: None,
         encrypt: false,
         backup_interval: BACKUP_INTERVAL,
+        is_plaintext: false,
     };
     let parent_dir = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
     tables::check_space(&parent_dir, arguments.objects)?;

@@ -1,0 +1,338 @@
+//! `tenfour-chaos direct-reads`: compares direct reads with reads through the gateway, in one
+//! cluster whose second gateway has direct reads turned off.
+//!
+//! This benchmark is part of the harness because it needs the harness's network: over `tcp`, each
+//! process has a network namespace, whose byte counters show what passes through a gateway.
+
+use crate::cluster::{Cluster, ClusterOptions, KEYS};
+use crate::run::{remove_data, resolve_binary};
+use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
+use rustix::process::{Pid, Signal, kill_process};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use tenfour_client::Pattern;
+use tenfour_client::native::{
+    Buffer, Client, ClientConfig, GetOptions, PutOptions, WireEncryption,
+};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::Command;
+use tokio::time::{Instant, sleep};
+
+const BUCKET: &str = "direct-reads";
+const OBJECT_BYTES: usize = 64 << 20;
+const OBJECT_COUNT: u64 = 4;
+/// Number of concurrent GETs in each client process.
+const GETS_IN_FLIGHT: u64 = 2;
+const GIB: f64 = (1u64 << 30) as f64;
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// The runs of one round: name, index of the gateway, and number of client processes.
+const RUNS: [(&str, usize, usize); 3] = [
+    ("through the gateway", 1, 1),
+    ("direct", 0, 1),
+    ("direct, 8 clients", 0, 8),
+];
+
+/// Options of `tenfour-chaos direct-reads`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct DirectReadsArguments {
+    /// Transports to measure. `tcp` runs each process in a network namespace, and requires root.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "tcp,shm", value_parser = ["tcp", "shm"])]
+    pub transports: Vec<String>,
+    /// Duration of each run.
+    #[arg(long, value_name = "SECONDS", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+    /// Number of rounds; the runs of all rounds are added up.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
+    rounds: u16,
+    /// Binary under test [default: `tenfour` in the same directory as this program].
+    #[arg(long, value_name = "FILE")]
+    tenfour: Option<PathBuf>,
+}
+
+/// Options of a client process.
+#[derive(clap::Args, Clone, Debug)]
+pub struct ClientArguments {
+    endpoint: String,
+    seconds: u64,
+}
+
+/// The totals of one kind of run.
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    bytes: f64,
+    seconds: f64,
+    usage: Usage,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    gateway_cpu: f64,
+    node_cpu: f64,
+    client_cpu: f64,
+    /// CPU seconds of all processes, including the metadata replicas.
+    total_cpu: f64,
+    /// Bytes received and sent on the gateway's link.
+    link_bytes: f64,
+}
+
+impl Usage {
+    /// Adds the usage of the processes so far, multiplied by `sign`.
+    fn add(&mut self, sign: f64, cluster: &Cluster, gateway: &str, clients: &[u32]) -> Result<()> {
+        for (name, pid) in cluster.pids() {
+            let cpu = sign * cpu_seconds(pid as u32)?;
+            self.total_cpu += cpu;
+            if name == gateway {
+                self.gateway_cpu += cpu;
+                if cluster.network.is_some() {
+                    self.link_bytes += sign * link_bytes(pid as u32)?;
+                }
+            } else if name.starts_with("node") {
+                self.node_cpu += cpu;
+            }
+        }
+        for pid in clients {
+            let cpu = sign * cpu_seconds(*pid)?;
+            self.total_cpu += cpu;
+            self.client_cpu += cpu;
+        }
+        Ok(())
+    }
+}
+
+/// Measures each transport, and prints its table. A missed aim is not an error.
+pub async fn run(
+    arguments: DirectReadsArguments,
+    namespace_error: Option<anyhow::Error>,
+) -> Result<usize> {
+    if let Some(error) = namespace_error {
+        return Err(error.context("--transports tcp requires network namespaces"));
+    }
+    for transport in &arguments.transports {
+        let dir = tempfile::tempdir()?;
+        let options = ClusterOptions {
+            program: resolve_binary(arguments.tenfour.as_deref())?,
+            nodes: 14,
+            gateways: 2,
+            is_isolated: transport == "tcp",
+            cache: false,
+            lifecycle_day: None,
+            encrypt: false,
+            backup_interval: "0s",
+            is_plaintext: true,
+        };
+        let mut cluster = Cluster::start(dir.path(), &options).await?;
+        let result = measure(&cluster, transport, &arguments).await;
+        cluster.stop().await?;
+        remove_data(&cluster.dir)?;
+        print_table(transport, &result?);
+    }
+    Ok(0)
+}
+
+async fn measure(
+    cluster: &Cluster,
+    transport: &str,
+    arguments: &DirectReadsArguments,
+) -> Result<[Totals; 3]> {
+    let endpoints = match transport {
+        "tcp" => &cluster.tcp_endpoints,
+        _ => &cluster.shm_endpoints,
+    };
+    disable_direct_reads(cluster, "gateway-2").await?;
+    let client = connect(&endpoints[0]).await?;
+    client.create_bucket(BUCKET).await?;
+    for number in 0..OBJECT_COUNT {
+        let mut body = client.buffer(OBJECT_BYTES).await?;
+        content(number).copy_to(&mut body);
+        let (key, options) = (number.to_string(), PutOptions::default());
+        client
+            .put_object(BUCKET, &key, &body.freeze(), &options)
+            .await?;
+    }
+    drop(client);
+    let mut totals = [Totals::default(); 3];
+    for _ in 0..arguments.rounds {
+        for ((_, gateway_index, client_count), totals) in RUNS.into_iter().zip(&mut totals) {
+            let gateway = format!("gateway-{}", gateway_index + 1);
+            let clients = (&*endpoints[gateway_index], client_count);
+            run_clients(cluster, &gateway, clients, arguments.seconds, totals).await?;
+        }
+    }
+    Ok(totals)
+}
+
+/// Changes a gateway's configuration, and kills it so that `tenfour up` restarts it.
+async fn disable_direct_reads(cluster: &Cluster, gateway: &str) -> Result<()> {
+    let path = cluster.dir.join(gateway).join("config.toml");
+    let config = std::fs::read_to_string(&path)?;
+    std::fs::write(&path, format!("direct_read_window = \"0B\"\n{config}"))?;
+    let find_pid = || cluster.pids().get(gateway).copied();
+    let old_pid = find_pid().and_then(Pid::from_raw);
+    let old_pid = old_pid.with_context(|| format!("{gateway} is not running"))?;
+    kill_process(old_pid, Signal::KILL)?;
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    while find_pid().is_none_or(|pid| Pid::from_raw(pid) == Some(old_pid)) {
+        ensure!(Instant::now() < deadline, "{gateway} was not restarted");
+        sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+/// Starts client processes, lets them read together once all have warmed up, and adds the result
+/// to `totals`.
+async fn run_clients(
+    cluster: &Cluster,
+    gateway: &str,
+    (endpoint, client_count): (&str, usize),
+    seconds: u64,
+    totals: &mut Totals,
+) -> Result<()> {
+    let (mut children, mut pids, mut pipes) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..client_count {
+        let mut child = Command::new(std::env::current_exe()?)
+            .args(["direct-reads-client", endpoint, &seconds.to_string()])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let pipe_pair = child.stdin.take().zip(child.stdout.take());
+        let (stdin, stdout) = pipe_pair.context("failed to open a client's pipes")?;
+        pipes.push((stdin, BufReader::new(stdout).lines()));
+        pids.extend(child.id());
+        children.push(child);
+    }
+    for (_, lines) in &mut pipes {
+        lines.next_line().await?.context("a client failed")?;
+    }
+    totals.usage.add(-1.0, cluster, gateway, &pids)?;
+    let started_at = Instant::now();
+    for (stdin, _) in &mut pipes {
+        stdin.write_all(b"\n").await?;
+    }
+    for (_, lines) in &mut pipes {
+        let line = lines.next_line().await?.context("a client failed")?;
+        totals.bytes += line.parse::<f64>()?;
+    }
+    totals.seconds += started_at.elapsed().as_secs_f64();
+    totals.usage.add(1.0, cluster, gateway, &pids)?;
+    for child in &mut children {
+        child.kill().await?;
+    }
+    Ok(())
+}
+
+fn print_table(transport: &str, totals: &[Totals; 3]) {
+    let per_gib = |run: &Totals, cpu_seconds: f64| cpu_seconds * GIB / run.bytes;
+    let rate = |run: &Totals| run.bytes / run.seconds / 1e6;
+    let link_share = |run: &Totals| match transport {
+        "tcp" => format!("{:.4}", run.usage.link_bytes / run.bytes),
+        _ => "–".to_owned(),
+    };
+    println!(
+        "| GET 64 MiB over `{transport}` | MB/s | gateway, CPU s/GiB | nodes | clients | all \
+         processes | bytes on the gateway's link per byte read |\n|---|---:|---:|---:|---:|---:|---:|"
+    );
+    for ((name, ..), run) in RUNS.iter().zip(totals) {
+        let usage = run.usage;
+        let [gateway, nodes, clients, all] = [
+            usage.gateway_cpu,
+            usage.node_cpu,
+            usage.client_cpu,
+            usage.total_cpu,
+        ]
+        .map(|cpu_seconds| per_gib(run, cpu_seconds));
+        println!(
+            "| {name} | {:.0} | {gateway:.3} | {nodes:.3} | {clients:.3} | {all:.3} | {} |",
+            rate(run),
+            link_share(run)
+        );
+    }
+    let [proxied, direct, eight_clients] = totals;
+    let cpu_ratio = |select: fn(&Usage) -> f64| {
+        per_gib(direct, select(&direct.usage)) / per_gib(proxied, select(&proxied.usage))
+    };
+    println!(
+        "\ndirect, relative to reads through the gateway: gateway CPU {:.2} (aim: at most 0.2), CPU \
+         of all processes {:.2} (aim: at most 0.75)\n8 clients, relative to one: rate {:.2} (aim: \
+         at least 1)\n",
+        cpu_ratio(|usage| usage.gateway_cpu),
+        cpu_ratio(|usage| usage.total_cpu),
+        rate(eight_clients) / rate(direct)
+    );
+}
+
+/// Returns the CPU time of a process's threads, from the scheduler's nanosecond counters.
+fn cpu_seconds(pid: u32) -> Result<f64> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    let nanos = threads.filter_map(|thread| {
+        let statistics = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        statistics.split(' ').next()?.parse::<f64>().ok()
+    });
+    Ok(nanos.sum::<f64>() / 1e9)
+}
+
+/// Returns the bytes that the link of a process's network namespace has received and sent.
+fn link_bytes(pid: u32) -> Result<f64> {
+    let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
+    let (_, counters) = devices.split_once("eth0:").context("no link eth0")?;
+    let byte_counters = counters.split_whitespace().step_by(8).take(2);
+    Ok(byte_counters
+        .map(str::parse::<f64>)
+        .sum::<Result<f64, _>>()?)
+}
+
+fn content(object_number: u64) -> Pattern {
+    Pattern::new(object_number + 1, OBJECT_BYTES as u64)
+}
+
+async fn connect(endpoint: &str) -> Result<Client> {
+    let mut config = ClientConfig::new(KEYS.0, KEYS.1);
+    config.endpoints = vec![endpoint.parse()?];
+    config.encryption = WireEncryption::Never;
+    config.pool_bytes = GETS_IN_FLIGHT as usize * OBJECT_BYTES;
+    Ok(Client::connect(config).await?)
+}
+
+/// Runs a client process: warms up and checks the content, prints a line, waits for one, reads for
+/// the given time, and prints the number of bytes. The SDK verifies the digests of every read.
+pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
+    let client = connect(&arguments.endpoint).await?;
+    let read = async |number: u64, buffer: Buffer| {
+        let (key, options) = ((number % OBJECT_COUNT).to_string(), GetOptions::default());
+        let (buffer, result) = client.get_object(BUCKET, &key, buffer, &options).await;
+        result?;
+        buffer.context("a read did not return its buffer")
+    };
+    let mut buffers = Vec::new();
+    for number in 0..GETS_IN_FLIGHT {
+        let buffer = read(number, client.buffer(OBJECT_BYTES).await?).await?;
+        ensure!(
+            content(number).matches(0, &buffer),
+            "a read returned wrong data"
+        );
+        buffers.push(buffer);
+    }
+    let wait_for_line = || tokio::task::spawn_blocking(|| std::io::stdin().lines().next());
+    println!("ready");
+    wait_for_line().await?;
+    let deadline = Instant::now() + Duration::from_secs(arguments.seconds);
+    let read = &read;
+    let streams = (0..)
+        .zip(buffers)
+        .map(|(stream, mut buffer): (u64, Buffer)| async move {
+            let mut read_count = 0;
+            while Instant::now() < deadline {
+                // The streams of a process never read the same object, so no reads are coalesced.
+                buffer = read(stream + read_count * GETS_IN_FLIGHT, buffer).await?;
+                read_count += 1;
+            }
+            anyhow::Ok(read_count)
+        });
+    let read_count: u64 = try_join_all(streams).await?.into_iter().sum();
+    println!("{}", read_count * OBJECT_BYTES as u64);
+    // The benchmark reads this process's CPU time before it ends the process.
+    wait_for_line().await?;
+    Ok(0)
+}

@@ -1,0 +1,186 @@
+//! A client whose large reads nodes write straight into its memory. It checks that it gets no wrong
+//! byte (I3), and that nothing writes to a buffer after the read has returned or was cancelled
+//! (I14).
+//!
+//! After each read, the buffer is filled with a marker and set aside for seconds, which outlasts
+//! most pauses of a node. The marker must be intact when the buffer's turn comes again.
+
+use crate::checks::Violation;
+use crate::cluster::KEYS;
+use anyhow::{Result, ensure};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::collections::VecDeque;
+use std::time::Duration;
+use tenfour_client::Pattern;
+use tenfour_client::native::{
+    Buffer, Client, ClientConfig, GetOptions, PutOptions, Range, WireEncryption,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+const BUCKET: &str = "chaos-direct";
+const OBJECT_COUNT: u64 = 3;
+/// Not a multiple of the block size, so that the last shard has padding.
+const OBJECT_BYTES: usize = (3 << 19) + 1000;
+/// Shortest range that gateways read directly by default.
+const RANGE_BYTES_MIN: usize = 1 << 20;
+const BUFFER_BYTES: usize = OBJECT_BYTES.next_multiple_of(4096);
+const BUFFER_COUNT: usize = 24;
+const MARKER: u8 = 0xa5;
+const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
+/// Delay after which one read in five is cancelled.
+const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub struct DirectReader {
+    client: Client,
+    endpoint: String,
+    random: StdRng,
+    /// Marked buffers, the one that was used longest ago first. They fill the client's pool, so a
+    /// cancelled read's memory is the only memory that can be leased afterwards.
+    buffers: VecDeque<Buffer>,
+    violations: Vec<Violation>,
+}
+
+impl DirectReader {
+    /// Connects to a gateway's native endpoint and stores the objects. Fails unless a first read is
+    /// direct.
+    pub async fn prepare(endpoint: &str, seed: u64) -> Result<Self> {
+        let mut config = ClientConfig::new(KEYS.0, KEYS.1);
+        config.endpoints = vec![endpoint.parse()?];
+        config.encryption = WireEncryption::Never;
+        config.pool_bytes = BUFFER_COUNT * BUFFER_BYTES;
+        config.retry.attempts_max = 1;
+        config.answer_deadline = Duration::from_secs(5);
+        let client = Client::connect(config).await?;
+        if let Err(error) = client.create_bucket(BUCKET).await {
+            ensure!(error.code() == Some("BucketAlreadyOwnedByYou"), error);
+        }
+        for number in 0..OBJECT_COUNT {
+            let mut body = client.buffer(OBJECT_BYTES).await?;
+            content(number).copy_to(&mut body);
+            let (key, options) = (number.to_string(), PutOptions::default());
+            client
+                .put_object(BUCKET, &key, &body.freeze(), &options)
+                .await?;
+        }
+        let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
+        let served = client
+            .get_object(BUCKET, "0", buffer, &options)
+            .await
+            .1?
+            .served;
+        ensure!(
+            served.fabric == "direct",
+            "a read through {endpoint} from a healthy cluster was not direct: {served:?}"
+        );
+        let mut buffers = VecDeque::new();
+        for _ in 0..BUFFER_COUNT {
+            let mut buffer = client.buffer(BUFFER_BYTES).await?;
+            buffer.fill(MARKER);
+            buffers.push_back(buffer);
+        }
+        Ok(Self {
+            client,
+            endpoint: endpoint.to_owned(),
+            random: StdRng::seed_from_u64(seed),
+            buffers,
+            violations: Vec::new(),
+        })
+    }
+
+    /// Reads random ranges until `deadline`, and returns the violations.
+    pub async fn run(mut self, deadline: Instant) -> Vec<Violation> {
+        while Instant::now() < deadline
+            && self.violations.is_empty()
+            && let Some(buffer) = self.buffers.pop_front()
+        {
+            self.check_marker(&buffer);
+            let buffer = match self.read(buffer).await {
+                Some(buffer) => Some(buffer),
+                None => self.lease_released_buffer().await,
+            };
+            if let Some(mut buffer) = buffer {
+                buffer.fill(MARKER);
+                self.buffers.push_back(buffer);
+            }
+            sleep(Duration::from_millis(
+                self.random.random_range(PAUSE_RANGE_MS),
+            ))
+            .await;
+        }
+        for buffer in std::mem::take(&mut self.buffers) {
+            self.check_marker(&buffer);
+        }
+        self.violations
+    }
+
+    /// Reads and verifies a range. Returns the buffer, unless the read was cancelled.
+    async fn read(&mut self, buffer: Buffer) -> Option<Buffer> {
+        let number = self.random.random_range(0..OBJECT_COUNT);
+        let start = self.random.random_range(0..=OBJECT_BYTES - RANGE_BYTES_MIN);
+        let end = self
+            .random
+            .random_range(start + RANGE_BYTES_MIN..=OBJECT_BYTES);
+        let options = GetOptions {
+            range: Range::From(start as u64, Some(end as u64)),
+            ..GetOptions::default()
+        };
+        let time_limit = if self.random.random_ratio(1, 5) {
+            Duration::from_millis(self.random.random_range(CANCEL_RANGE_MS))
+        } else {
+            READ_TIMEOUT
+        };
+        let key = number.to_string();
+        let read = self.client.get_object(BUCKET, &key, buffer, &options);
+        let (buffer, result) = timeout(time_limit, read).await.ok()?;
+        let buffer = buffer?;
+        let (data, rest) = buffer.split_at(end - start);
+        if result.is_ok_and(|got| {
+            got.bytes != data.len() || !content(number).matches(start as u64, data)
+        }) {
+            self.report(
+                "I3",
+                &format!("wrong data for bytes {start}..{end} of object {key}"),
+            );
+        }
+        if !is_marked(rest) {
+            self.report(
+                "I3",
+                &format!("a read of {} bytes wrote past its range", data.len()),
+            );
+        }
+        Some(buffer)
+    }
+
+    async fn lease_released_buffer(&mut self) -> Option<Buffer> {
+        let lease = timeout(READ_TIMEOUT, self.client.buffer(BUFFER_BYTES)).await;
+        let buffer = lease.ok().and_then(Result::ok);
+        if buffer.is_none() {
+            self.report("I9", "the buffer of a cancelled read was never released");
+        }
+        buffer
+    }
+
+    fn check_marker(&mut self, buffer: &[u8]) {
+        if !is_marked(buffer) {
+            self.report("I14", "a buffer was written to after its read had ended");
+        }
+    }
+
+    fn report(&mut self, invariant: &'static str, problem: &str) {
+        let text = format!("direct read through {}: {problem}", self.endpoint);
+        self.violations.push(Violation::new(invariant, text));
+    }
+}
+
+fn content(object_number: u64) -> Pattern {
+    Pattern::new(object_number + 1, OBJECT_BYTES as u64)
+}
+
+fn is_marked(bytes: &[u8]) -> bool {
+    const MARKED_PAGE: [u8; 4096] = [MARKER; 4096];
+    bytes
+        .chunks(MARKED_PAGE.len())
+        .all(|page| MARKED_PAGE.starts_with(page))
+}
