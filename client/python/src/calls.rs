@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_client::native::{
     Buffer, Client, ClientConfig, Conditions, DeviceRegion, ETag, Error, Frozen, GetOptions, Got,
-    HostMemory, HostRegion, ObjectInfo, PutOptions, Range, Refusal, Retry, Stored, Tag,
+    HostMemory, HostRegion, ObjectHandle, ObjectInfo, PutOptions, Range, ReadMode, Refusal, Retry,
+    Stored, Tag,
 };
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -363,14 +364,7 @@ impl ClientCore {
     ) -> Result<(usize, ReadResult), Error> {
         let capacity = memory.bytes();
         let uses_rdma_device = self.uses_rdma_device().await?;
-        let RegionSlice { region, offset } =
-            match uses_rdma_device && capacity >= self.zero_copy_min_bytes {
-                true => self.registrations.get(&self.client, memory),
-                false => RegionSlice {
-                    region: self.client.adopt(memory),
-                    offset: 0,
-                },
-            };
+        let RegionSlice { region, offset } = self.adopt(memory, uses_rdma_device);
         if capacity > GET_BYTES_MAX {
             return self
                 .read_large(request, &region, offset..offset + capacity)
@@ -392,6 +386,66 @@ impl ClientCore {
         }
         let response = self.get(request, host_buffer).await.1?;
         Ok((response.bytes, response.into()))
+    }
+
+    /// Hands memory to the SDK, through the registration cache if an RDMA device will access it.
+    fn adopt(&self, memory: PythonMemory, uses_rdma_device: bool) -> RegionSlice {
+        match uses_rdma_device && memory.bytes() >= self.zero_copy_min_bytes {
+            true => self.registrations.get(&self.client, memory),
+            false => RegionSlice {
+                region: self.client.adopt(memory),
+                offset: 0,
+            },
+        }
+    }
+
+    /// Returns the caller's memory as a buffer that the gateway can write to.
+    pub async fn prepare_destination(&self, memory: PythonMemory) -> Result<Buffer, Error> {
+        let capacity = memory.bytes();
+        let RegionSlice { region, offset } = self.adopt(memory, self.uses_rdma_device().await?);
+        writable_slice(&region, offset..offset + capacity)
+    }
+
+    /// Reads through a handle into the start of the caller's memory.
+    pub async fn read_handle_into(
+        &self,
+        handle: &ObjectHandle,
+        position: u64,
+        memory: PythonMemory,
+    ) -> Result<usize, Error> {
+        let capacity = memory.bytes();
+        let uses_rdma_device =
+            !self.is_copied_read(handle, capacity) && self.uses_rdma_device().await?;
+        let RegionSlice { region, offset } = self.adopt(memory, uses_rdma_device);
+        self.read_handle_range(handle, position, &region, offset..offset + capacity)
+            .await
+    }
+
+    /// Reads through a handle into `range` of `region`, and returns the number of bytes read.
+    pub async fn read_handle_range(
+        &self,
+        handle: &ObjectHandle,
+        position: u64,
+        region: &HostRegion,
+        range: std::ops::Range<usize>,
+    ) -> Result<usize, Error> {
+        if self.is_copied_read(handle, range.len()) {
+            let mut destination = writable_slice(region, range)?;
+            let read = handle.read_at(position, &mut destination);
+            return read.await.inspect(|length| self.record_copy(*length));
+        }
+        let mut length = 0;
+        for start in range.clone().step_by(GET_BYTES_MAX) {
+            let chunk = writable_slice(region, start..range.end.min(start + GET_BYTES_MAX))?;
+            length += handle.read_into(position + length as u64, chunk).await.1?;
+        }
+        Ok(length)
+    }
+
+    /// Returns whether a read through a handle copies, so that its memory needs no registration.
+    fn is_copied_read(&self, handle: &ObjectHandle, length: usize) -> bool {
+        length < self.zero_copy_min_bytes.max(1)
+            || matches!(handle.mode(), ReadMode::Mapped | ReadMode::RdmaRead)
     }
 
     async fn get(
@@ -463,7 +517,7 @@ impl ClientCore {
         Ok(self.client.transport().await? == "verbs")
     }
 
-    fn record_copy(&self, bytes: usize) {
+    pub fn record_copy(&self, bytes: usize) {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_client::native::{
     ClientConfig, CustomerKey, ETag, Endpoint, Entry, Error, From as ListFrom, GetOptions, Headers,
-    ListOptions, Precondition, PutMode, PutOptions, VersionEntry, parse_etag,
+    ListOptions, ObjectInfo, Precondition, PutMode, PutOptions, VersionEntry, parse_etag,
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
 use tenfour_types::native::VersionSelector;
@@ -31,6 +31,8 @@ type ObjectInfoTuple = (
     String,
     String,
 );
+/// An object's size, ETag, modification time (Unix ms) and headers.
+pub type ObjectTuple = (u64, String, u64, Vec<(String, String)>);
 /// One page of an object listing: objects (key, size, ETag, modification time in Unix ms), common
 /// prefixes, and the continuation token.
 type ObjectPage = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
@@ -484,7 +486,7 @@ impl NativeClient {
 }
 
 impl NativeClient {
-    fn core(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
+    pub fn core(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
         let invalid_request =
             |message| errors::new_exception(py, "InvalidRequest", message, None, false);
         if self.is_forked() {
@@ -499,7 +501,7 @@ impl NativeClient {
             .ok_or_else(|| invalid_request("this client is closed"))
     }
 
-    fn is_forked(&self) -> bool {
+    pub fn is_forked(&self) -> bool {
         self.process != std::process::id()
     }
 }
@@ -526,6 +528,11 @@ fn list_start(token: Option<String>, start_after: Option<String>) -> ListFrom {
         (None, Some(key)) => ListFrom::After(key),
         (None, None) => ListFrom::Start,
     }
+}
+
+pub fn to_object_tuple(object: ObjectInfo) -> ObjectTuple {
+    let etag = object.etag.to_string();
+    (object.size, etag, object.modified_ms, object.headers.0)
 }
 
 fn to_info_tuple(read_result: ReadResult) -> ObjectInfoTuple {

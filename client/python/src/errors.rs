@@ -65,7 +65,8 @@ fn exception_class_for_code(code: &str) -> &'static str {
         | "RequestTimeTooSkewed"
         | "AccountProblem"
         | "ExpiredToken" => "AccessDenied",
-        "PreconditionFailed" => "PreconditionFailed",
+        "PreconditionFailed" | "StaleHandle" => "PreconditionFailed",
+        "BufferTooSmall" => "BufferTooSmall",
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => "Busy",
         "XAmzContentSHA256Mismatch" => "Corrupt",
         // Only read-only calls fail with these codes. For other calls, the SDK reports

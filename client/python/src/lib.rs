@@ -6,14 +6,17 @@
 //! retries behave as in the Rust SDK (`tenfour_client::native`).
 //!
 //! Start reading at `client`, the class that Python sees. The module `calls` transfers object data,
-//! and `waiting` blocks until a call completes.
+//! and `waiting` blocks until a call completes. `batches` and `handles` add functions that take a
+//! client.
 //!
 //! Invariants: no thread blocks while holding the GIL. A Python object's memory is pinned, by a
 //! buffer export, until no transfer can access it any more (`memory`).
 
+mod batches;
 mod calls;
 mod client;
 mod errors;
+mod handles;
 mod memory;
 mod parts;
 mod registrations;
@@ -54,7 +57,11 @@ fn transports() -> Vec<(String, Option<String>)> {
 #[pymodule]
 mod _native {
     #[pymodule_export]
+    use super::batches::{get_many, get_many_into, put_many};
+    #[pymodule_export]
     use super::client::NativeClient;
+    #[pymodule_export]
+    use super::handles::{NativeHandle, open_many, open_object, open_prefix};
     #[pymodule_export]
     use super::waiting::Cancellation;
     #[pymodule_export]

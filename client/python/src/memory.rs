@@ -13,8 +13,10 @@
 #![allow(unsafe_code)] // Python passes memory as a pointer and a length.
 
 mod cuda;
+mod mapped;
 
 pub use cuda::CudaArray;
+pub use mapped::MappedRange;
 
 use pyo3::buffer::PyUntypedBuffer;
 use pyo3::exceptions::{PyBufferError, PyMemoryError, PyTypeError};

@@ -7,9 +7,11 @@ import os
 import sys
 import tempfile
 import warnings
+from unittest import mock
 
 import harness
 import tenfour
+import tenfour.safetensors
 import tenfour.torch
 import torch
 import torch.distributed.checkpoint as checkpoint
@@ -60,6 +62,33 @@ def an_object_that_was_replaced_is_read_as_it_is(client, address):
     for content in (b"something longer", b"", b"end"):
         client.put_object(BUCKET, "replaced/a", content)
         assert bytes(dataset[0].tolist()) == content
+
+
+@check
+def small_objects_are_read_in_one_batch(client, address):
+    contents = {"mixed/a": b"", "mixed/b": b"odd", "mixed/c": bytes(8), "mixed/d": os.urandom(2 << 20)}
+    client.put_many(BUCKET, contents)
+    dataset = tenfour.torch.MapDataset(client, BUCKET, "mixed/")
+    with (
+        mock.patch.object(client, "get_many", wraps=client.get_many) as batches,
+        mock.patch.object(client, "get_object_into", wraps=client.get_object_into) as gets,
+    ):
+        items = dataset.__getitems__(range(4))
+    assert (batches.call_count, gets.call_count) == (1, 1)
+    assert [item.numpy().tobytes() for item in items] == list(contents.values())
+    assert items[2].view(torch.int64).tolist() == [0]
+    client.delete_object(BUCKET, "mixed/b")
+    harness.raises(tenfour.NotFound, dataset.__getitems__, [0, 1])
+
+
+@check
+def safetensors_are_loaded_as_tensors(client, address):
+    from safetensors.torch import save
+
+    tensors = {"half": torch.randn(400, 300).bfloat16(), "scalar": torch.tensor(2.5), "none": torch.empty(0, 3), "flags": torch.rand(9) > 0.5}
+    client.put_object(BUCKET, "model.safetensors", save(tensors))
+    loaded = tenfour.safetensors.load_file(client, BUCKET, "model.safetensors", "pt")
+    assert all(loaded[name].dtype == tensor.dtype and torch.equal(loaded[name], tensor) for name, tensor in tensors.items())
 
 
 def state_of(seed):

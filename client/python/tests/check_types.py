@@ -5,6 +5,7 @@ import mmap
 
 import numpy as np
 import tenfour
+import tenfour.safetensors
 
 
 class OnDevice:
@@ -35,6 +36,16 @@ async def awaited(client: tenfour.AsyncClient) -> int:
     body: bytes = await client.get_object("b", "k", stop=5)
     await client.put_object("b", "k", "text")  # type: ignore[arg-type]
     return len(body) + len([entry.key async for entry in client.list_objects("b")])
+
+
+async def batches(client: tenfour.Client, async_client: tenfour.AsyncClient) -> list[bytes]:
+    client.put_many("b", {"k": b"x"}, content_type="a/b")
+    client.put_many("b", [("k", np.arange(3))], return_exceptions=True)
+    unchecked: list[bytes] = client.get_many("b", ["k"], return_exceptions=True)  # type: ignore[assignment]
+    with client.open("b", "k", one_sided=True) as handle:
+        view: memoryview = handle.view(0, 1)
+        names: list[str] = tenfour.safetensors.SafetensorsFile(handle).keys()
+    return client.get_many("b", ["k", ("k", 1, None)]) + await async_client.get_many("b", names) + unchecked + [bytes(view)]
 
 
 def results(client: tenfour.Client) -> list[str]:

@@ -95,6 +95,11 @@ fn assert_script_passes_with_cluster(script: &str) {
 }
 
 #[test]
+fn batches_and_handles_work_over_every_transport() {
+    assert_script_passes_with_cluster("check_batches.py");
+}
+
+#[test]
 fn client_works_over_every_transport() {
     assert_script_passes_with_cluster("check_client.py");
 }

@@ -13,9 +13,10 @@ b'hello'
 Waiting releases Python's global lock, Ctrl-C ends it, and one client serves any number of threads.
 """
 
-from ._async import AsyncClient
-from ._client import Bucket, Client, Listing, ObjectInfo, Read, Stored, Version
+from ._async import AsyncClient, AsyncObjectHandle
+from ._client import BatchRead, Bucket, Client, ItemRead, Listing, ObjectInfo, Read, Stored, Version
 from ._encryption import KmsKey
+from ._handle import ObjectHandle
 from ._native import set_timeout_scale
 from ._native import transports as _transports
 from .errors import (
@@ -35,6 +36,8 @@ from .errors import (
 __all__ = [
     "AccessDenied",
     "AsyncClient",
+    "AsyncObjectHandle",
+    "BatchRead",
     "Bucket",
     "BufferTooSmall",
     "Busy",
@@ -42,9 +45,11 @@ __all__ = [
     "Corrupt",
     "Error",
     "InvalidRequest",
+    "ItemRead",
     "KmsKey",
     "Listing",
     "NotFound",
+    "ObjectHandle",
     "ObjectInfo",
     "OutcomeUnknown",
     "PreconditionFailed",

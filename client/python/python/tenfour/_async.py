@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from ._client import PAGE_KEYS, Client, Listing, Version
+from ._client import PAGE_KEYS, Client, Item, Listing, Objects, PutManyOptions, Stored, Version
+from ._handle import ObjectHandle
 from ._native import Cancellation
-from .errors import OutcomeUnknown
+from .errors import Error, OutcomeUnknown
 
-__all__ = ["AsyncClient"]
+__all__ = ["AsyncClient", "AsyncObjectHandle"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -62,6 +63,46 @@ class AsyncClient:
     get_object_numpy = _awaited(Client.get_object_numpy, ends_within=INTO_MEMORY_S)
     head_object = _awaited(Client.head_object)
     delete_object = _awaited(Client.delete_object, changes=True)
+    get_many_into = _awaited(Client.get_many_into, ends_within=INTO_MEMORY_S)
+
+    @overload
+    async def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...
+    @overload
+    async def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool) -> list[bytes | Error]: ...
+    async def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool = False) -> list[Any]:
+        """See :meth:`tenfour.Client.get_many`."""
+        return await self._run(lambda: self.client.get_many(bucket, items, return_exceptions=return_exceptions), False, 0.0)
+
+    @overload
+    async def put_many(
+        self, bucket: str, objects: Objects, *, return_exceptions: Literal[False] = False, **options: Unpack[PutManyOptions]
+    ) -> list[Stored]: ...
+    @overload
+    async def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool, **options: Unpack[PutManyOptions]) -> list[Stored | Error]: ...
+    async def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool = False, **options: Unpack[PutManyOptions]) -> list[Any]:
+        """See :meth:`tenfour.Client.put_many`."""
+        return await self._run(lambda: self.client.put_many(bucket, objects, return_exceptions=return_exceptions, **options), True, 0.0)
+
+    async def open(self, bucket: str, key: str, *, version_id: str | None = None, one_sided: bool = False) -> AsyncObjectHandle:
+        """See :meth:`tenfour.Client.open`."""
+        handle = await self._run(lambda: self.client.open(bucket, key, version_id=version_id, one_sided=one_sided), False, 0.0)
+        return AsyncObjectHandle(self, handle)
+
+    @overload
+    async def open_many(
+        self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: Literal[False] = False
+    ) -> list[AsyncObjectHandle]: ...
+    @overload
+    async def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: bool) -> list[AsyncObjectHandle | Error]: ...
+    async def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: bool = False) -> list[Any]:
+        """See :meth:`tenfour.Client.open_many`."""
+        results = await self._run(lambda: self.client.open_many(bucket, keys, one_sided=one_sided, return_exceptions=return_exceptions), False, 0.0)
+        return [result if isinstance(result, Error) else AsyncObjectHandle(self, result) for result in results]
+
+    async def open_prefix(self, bucket: str, prefix: str = "", *, one_sided: bool = False) -> list[AsyncObjectHandle]:
+        """See :meth:`tenfour.Client.open_prefix`."""
+        handles = await self._run(lambda: self.client.open_prefix(bucket, prefix, one_sided=one_sided), False, 0.0)
+        return [AsyncObjectHandle(self, handle) for handle in handles]
 
     def list_objects(
         self, bucket: str, prefix: str = "", *, delimiter: str = "", start_after: str | None = None
@@ -118,4 +159,33 @@ class AsyncClient:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        await self.aclose()
+
+
+class AsyncObjectHandle:
+    """Awaits the calls of a :class:`tenfour.ObjectHandle`. Its key, size and mode are those of ``handle``."""
+
+    def __init__(self, client: AsyncClient, handle: ObjectHandle) -> None:
+        self._client = client
+        self.handle = handle
+
+    async def load(self) -> None:
+        await self._client._run(self.handle.load, False, 0.0)
+
+    async def read(self, offset: int = 0, length: int | None = None) -> bytes:
+        return await self._client._run(lambda: self.handle.read(offset, length), False, 0.0)
+
+    async def read_into(self, offset: int, buffer: Any) -> int:
+        return await self._client._run(lambda: self.handle.read_into(offset, buffer), False, INTO_MEMORY_S)
+
+    async def view(self, offset: int = 0, length: int | None = None) -> memoryview:
+        return await self._client._run(lambda: self.handle.view(offset, length), False, 0.0)
+
+    async def aclose(self) -> None:
+        await asyncio.to_thread(self.handle.close)
+
+    async def __aenter__(self) -> AsyncObjectHandle:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
         await self.aclose()

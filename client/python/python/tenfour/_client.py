@@ -6,16 +6,18 @@ import atexit
 import functools
 import os
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import islice
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
-from . import _numpy
+from . import _native, _numpy
 from ._encryption import METHOD, Encryption, headers_of
-from ._native import NativeClient
-from .errors import PreconditionFailed
+from ._handle import ObjectHandle
+from ._native import NativeClient, NativeHandle
+from .errors import Error, PreconditionFailed
 
 if TYPE_CHECKING:
     import numpy
@@ -23,15 +25,29 @@ if TYPE_CHECKING:
     # Type checkers bring it along; Python itself has it from 3.12 on.
     from typing_extensions import Buffer
 
-__all__ = ["Bucket", "Client", "Listing", "ObjectInfo", "Read", "Stored", "Version"]
+__all__ = ["BatchRead", "Bucket", "Client", "ItemRead", "Listing", "ObjectInfo", "Read", "Stored", "Version"]
 
 META = "x-amz-meta-"
 VERSION_ID = "x-amz-version-id"
 # An object that is replaced while it is read is read again so often.
 REPLACED_MAX = 5
 PAGE_KEYS = 1000
+BATCH_ITEMS_MAX = 1024
 
 T = TypeVar("T")
+Item: TypeAlias = str | tuple[str, int, int | None]
+"""A key, or a key with the ``start`` and ``stop`` of a range."""
+Objects: TypeAlias = "Mapping[str, Buffer | Array] | Iterable[tuple[str, Buffer | Array]]"
+
+
+class PutManyOptions(TypedDict, total=False):
+    """Options of :meth:`Client.put_many`, as for :meth:`Client.put_object`."""
+
+    metadata: Mapping[str, str] | None
+    content_type: str | None
+    only_if_absent: bool
+    headers: Mapping[str, str] | None
+    encryption: Encryption | None
 
 
 class Array(Protocol):
@@ -88,6 +104,28 @@ class Read:
     """What carried it to the gateway: ``verbs``, ``shm``, ``tcp`` or ``http``."""
     fabric: str
     """What carried it between gateway and nodes, as far as the gateway tells; ``direct`` if the nodes wrote to this client."""
+
+
+@dataclass(frozen=True)
+class ItemRead:
+    """An item of a batch that was read. Its data is at ``offset`` to ``offset + count`` in the buffer."""
+
+    offset: int
+    count: int
+    start: int
+    """The first byte of the object that was read."""
+    object: ObjectInfo
+
+
+@dataclass(frozen=True)
+class BatchRead:
+    """The result of :meth:`Client.get_many_into`."""
+
+    items: list[ItemRead | Error]
+    """One result per item, in the order of the request."""
+    missing_bytes: int
+    """Total size of the items that failed with :class:`tenfour.BufferTooSmall`."""
+    transport: str
 
 
 @dataclass(frozen=True)
@@ -292,13 +330,9 @@ class Client:
         ``x-amz-storage-class`` and ``x-amz-object-lock-…``. ``encryption`` is ``AES256`` (SSE-S3), ``aws:kms`` (SSE-KMS with the default key) or
         a :class:`tenfour.KmsKey`; without it the bucket's default holds.
         """
-        kept = [(META + name.lower(), value) for name, value in (metadata or {}).items()]
-        kept += [(name.lower(), value) for name, value in (headers or {}).items()]
-        kept += headers_of(encryption)
-        if content_type is not None:
-            kept.append(("content-type", content_type))
-        memory = _as_memory(data)
-        return Stored(*self._native.put(bucket, key, memory, kept, if_match, only_if_absent, mode))
+        stored_headers = _stored_headers(metadata, content_type, headers, encryption)
+        memory = _numpy.as_memory(data)
+        return Stored(*self._native.put(bucket, key, memory, stored_headers, if_match, only_if_absent, mode))
 
     def get_object(
         self,
@@ -338,7 +372,7 @@ class Client:
         order: bytes go to memory as it lies), or an array on a GPU. One that is too small raises :class:`tenfour.BufferTooSmall`. After an error it holds
         nothing in particular. Leave it alone until the call returns.
         """
-        memory = _as_memory(buffer)
+        memory = _numpy.as_memory(buffer)
 
         def read(start: int, stop: int | None, if_match: str | None) -> Read:
             count, told = self._native.get_into(bucket, key, memory, start, stop, if_match, version_id)
@@ -423,6 +457,87 @@ class Client:
                 if replaced == REPLACED_MAX:
                     raise
         raise AssertionError("the last round returns or raises")
+
+    @overload
+    def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...
+    @overload
+    def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool) -> list[bytes | Error]: ...
+    def get_many(self, bucket: str, items: Iterable[Item], *, return_exceptions: bool = False) -> list[Any]:
+        """Reads any number of objects, up to 1,024 per request, and returns their bytes in order.
+
+        An item is a key, or ``(key, start, stop)``; ``(key, -n, None)`` selects the last ``n`` bytes. A batch is not a snapshot: each key is read and
+        authorized by itself. The first failed item's error is raised, or, with ``return_exceptions``, each error takes its item's place.
+        """
+        results: list[bytes | Error] = []
+        for batch in _batches(_to_ranges(items)):
+            outcomes = _native.get_many(self._native, bucket, batch)
+            bodies = [self._get_large_item(bucket, *item) if outcome is None else outcome for item, outcome in zip(batch, outcomes)]
+            results += bodies if return_exceptions else _raise_first_error(bodies, (item[0] for item in batch))
+        return results
+
+    def _get_large_item(self, bucket: str, key: str, start: int, stop: int | None) -> bytes | Error:
+        try:
+            return self.get_object(bucket, key, start=start, stop=stop)
+        except Error as error:
+            return error
+
+    def get_many_into(self, bucket: str, items: Iterable[Item], buffer: Buffer | Array) -> BatchRead:
+        """Reads up to 1,024 items, as in :meth:`get_many`, into one buffer in host memory, packed without padding.
+
+        An item's error is returned in its place, including :class:`tenfour.BufferTooSmall` for an item that does not fit in the rest of the buffer.
+        """
+        outcomes, missing_bytes, transport = _native.get_many_into(self._native, bucket, _to_ranges(items), _numpy.as_memory(buffer))
+        reads = [outcome if isinstance(outcome, Error) else ItemRead(*outcome[:3], _object_info(outcome[3])) for outcome in outcomes]
+        return BatchRead(reads, missing_bytes, transport)
+
+    @overload
+    def put_many(self, bucket: str, objects: Objects, *, return_exceptions: Literal[False] = False, **options: Unpack[PutManyOptions]) -> list[Stored]: ...
+    @overload
+    def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool, **options: Unpack[PutManyOptions]) -> list[Stored | Error]: ...
+    def put_many(self, bucket: str, objects: Objects, *, return_exceptions: bool = False, **options: Unpack[PutManyOptions]) -> list[Any]:
+        """Stores any number of objects from host memory, up to 1,024 per request. ``objects`` is a mapping of keys to data, or pairs of them.
+
+        A batch is not a transaction: each object is committed by itself. The first failed object's error is raised after its request, and later
+        requests are not sent. With ``return_exceptions``, each error takes its object's place instead. The results have no ``version_id``.
+        """
+        only_if_absent = options.pop("only_if_absent", False)
+        headers = _stored_headers(**options)  # type: ignore[misc, call-arg, unused-ignore]
+        pairs = objects.items() if isinstance(objects, Mapping) else objects
+        results: list[Stored | Error] = []
+        for batch in _batches((key, _numpy.as_memory(data)) for key, data in pairs):
+            outcomes = _native.put_many(self._native, bucket, batch, headers, only_if_absent)
+            stored = [outcome if isinstance(outcome, Error) else Stored(*outcome) for outcome in outcomes]
+            results += stored if return_exceptions else _raise_first_error(stored, (key for key, _ in batch))
+        return results
+
+    def open(self, bucket: str, key: str, *, version_id: str | None = None, one_sided: bool = False) -> ObjectHandle:
+        """Opens an object. Reads through the handle need no metadata lookup, and keep returning this version after an overwrite.
+
+        With ``one_sided``, the gateway first loads the object into its memory, and reads over ``shm`` and ``verbs`` then bypass its CPU. Where that
+        is impossible, reads use requests: :attr:`ObjectHandle.mode` shows which applies, and :meth:`ObjectHandle.load` gives the reason.
+        """
+        return _to_handle(_native.open_object(self._native, bucket, key, version_id, one_sided))
+
+    @overload
+    def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: Literal[False] = False) -> list[ObjectHandle]: ...
+    @overload
+    def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: bool) -> list[ObjectHandle | Error]: ...
+    def open_many(self, bucket: str, keys: Iterable[str], *, one_sided: bool = False, return_exceptions: bool = False) -> list[Any]:
+        """Opens objects concurrently. If one fails, closes the others and raises its error, unless ``return_exceptions`` is set."""
+        keys = _to_list(keys)
+        outcomes = _native.open_many(self._native, bucket, keys, one_sided)
+        handles = [outcome if isinstance(outcome, Error) else _to_handle(outcome) for outcome in outcomes]
+        try:
+            return handles if return_exceptions else _raise_first_error(handles, keys)
+        except Error:
+            for handle in handles:
+                if isinstance(handle, ObjectHandle):
+                    handle.close()
+            raise
+
+    def open_prefix(self, bucket: str, prefix: str = "", *, one_sided: bool = False) -> list[ObjectHandle]:
+        """Opens all objects whose keys start with ``prefix``, in key order."""
+        return [_to_handle(handle) for handle in _native.open_prefix(self._native, bucket, prefix, one_sided)]
 
     def head_object(self, bucket: str, key: str, *, version_id: str | None = None) -> ObjectInfo:
         """What is known of an object, or of one of its versions."""
@@ -515,17 +630,51 @@ def _given(name: str, value: str | None, variable: str) -> str:
     return value
 
 
-def _as_memory(buffer: Any) -> Any:
-    """An array whose dtype the buffer protocol has no word for, such as times, is as good as its bytes."""
-    if hasattr(buffer, "__array_interface__"):
-        np = _numpy.numpy()
-        _numpy.refuse_masked(buffer)
-        if isinstance(buffer, np.ndarray):
-            if buffer.dtype.hasobject or buffer.dtype.kind == "T":
-                raise TypeError(f"an array of dtype {buffer.dtype} holds references, not values, and cannot be used as a buffer")
-            if buffer.flags.c_contiguous or buffer.flags.f_contiguous:
-                return _numpy.as_bytes(buffer) if buffer.nbytes else bytearray()
-    return buffer
+def _stored_headers(
+    metadata: Mapping[str, str] | None = None,
+    content_type: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    encryption: Encryption | None = None,
+) -> list[tuple[str, str]]:
+    stored = [(META + name.lower(), value) for name, value in (metadata or {}).items()]
+    stored += [(name.lower(), value) for name, value in (headers or {}).items()]
+    stored += headers_of(encryption)
+    if content_type is not None:
+        stored.append(("content-type", content_type))
+    return stored
+
+
+def _to_list(items: Iterable[T]) -> list[T]:
+    if isinstance(items, str):
+        raise TypeError("expected a list of keys, not a single string")
+    return list(items)
+
+
+def _to_ranges(items: Iterable[Item]) -> list[tuple[str, int, int | None]]:
+    ranges = [(item, 0, None) if isinstance(item, str) else item for item in _to_list(items)]
+    for key, start, stop in ranges:
+        if stop is not None and (start < 0 or stop < 0):
+            raise ValueError(f"invalid range {start}:{stop} of {key!r}: in a batch, only (key, -n, None) may count from the end")
+    return ranges
+
+
+def _batches(items: Iterable[T]) -> Iterator[list[T]]:
+    iterator = iter(items)
+    while batch := list(islice(iterator, BATCH_ITEMS_MAX)):
+        yield batch
+
+
+def _raise_first_error(results: list[T], keys: Iterable[str]) -> list[T]:
+    for key, result in zip(keys, results):
+        if isinstance(result, Error):
+            result.add_note(f"key: {key!r}")
+            raise result
+    return results
+
+
+def _to_handle(native: NativeHandle) -> ObjectHandle:
+    bucket, key, description = native.describe()
+    return ObjectHandle(native, bucket, key, _object_info(description))
 
 
 def _object_info(told: Any) -> ObjectInfo:

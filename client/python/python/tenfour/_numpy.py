@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from numpy import ndarray
 
-__all__ = ["as_bytes", "describe", "refuse_masked", "restore"]
+__all__ = ["as_bytes", "as_memory", "describe", "refuse_masked", "restore"]
 
 DTYPE, SHAPE, ORDER = "numpy-dtype", "numpy-shape", "numpy-order"
 DIMENSIONS_MAX = 64
@@ -63,6 +63,19 @@ def as_bytes(array: Any) -> Any:
         return np.empty(0, np.uint8)
     flat = array if array.flags.c_contiguous else array.T
     return flat.reshape(-1).view(np.uint8)
+
+
+def as_memory(buffer: Any) -> Any:
+    """An array whose dtype the buffer protocol has no word for, such as times, is as good as its bytes."""
+    if hasattr(buffer, "__array_interface__"):
+        np = numpy()
+        refuse_masked(buffer)
+        if isinstance(buffer, np.ndarray):
+            if buffer.dtype.hasobject or buffer.dtype.kind == "T":
+                raise TypeError(f"an array of dtype {buffer.dtype} holds references, not values, and cannot be used as a buffer")
+            if buffer.flags.c_contiguous or buffer.flags.f_contiguous:
+                return as_bytes(buffer) if buffer.nbytes else bytearray()
+    return buffer
 
 
 def restore(metadata: Mapping[str, str], size: int) -> tuple[ndarray[Any, Any], Any]:

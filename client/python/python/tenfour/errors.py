@@ -45,7 +45,7 @@ class AccessDenied(Error):
 
 
 class PreconditionFailed(Error):
-    """The object is not as the call wants it to be (``if_match``, ``only_if_absent``)."""
+    """The object is not as the call wants it to be (``if_match``, ``only_if_absent``), or a handle's version is gone (``StaleHandle``)."""
 
 
 class InvalidRequest(Error):

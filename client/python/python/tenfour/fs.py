@@ -8,11 +8,15 @@ Options are the arguments of :class:`tenfour.Client`. A file system can be pickl
 
 from __future__ import annotations
 
+import dis
 import inspect
 import mmap
 import os
+import sys
 import tempfile
 import threading
+import traceback
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
@@ -31,6 +35,8 @@ __all__ = ["TenfourFileSystem"]
 OPTIONS = frozenset(inspect.signature(Client).parameters)
 # What is written is kept in memory up to here, and in a temporary file beyond.
 IN_MEMORY_BYTES = 64 << 20
+# Files have empty ranges, which S3 rejects with these codes.
+EMPTY_RANGE_CODES = ("InvalidRange", "InvalidArgument")
 Details = dict[str, Any]
 
 
@@ -39,12 +45,26 @@ def _as_files_have_it(path: str) -> Iterator[None]:
     """Errors of a store as those of a file system."""
     try:
         yield
-    except NotFound as error:
-        raise FileNotFoundError(path) from error
-    except AccessDenied as error:
-        raise PermissionError(f"{path}: {error}") from error
-    except PreconditionFailed as error:
-        raise FileExistsError(path) from error
+    except (NotFound, AccessDenied, PreconditionFailed) as error:
+        raise _to_file_error(path, error) from error
+
+
+def _to_file_error(path: str, error: Error) -> Exception:
+    if isinstance(error, NotFound):
+        return FileNotFoundError(path)
+    if isinstance(error, AccessDenied):
+        return PermissionError(f"{path}: {error}")
+    return FileExistsError(path) if isinstance(error, PreconditionFailed) else error
+
+
+def _is_leaving_failed_block() -> bool:
+    """Returns whether the caller runs inside the ``__exit__`` of a ``with`` block that raised.
+
+    Text and compression wrappers, and ``fsspec.open``, close a file without passing on the exception. That an exception is being handled is not
+    enough: a file that is closed explicitly in an ``except`` clause must be stored.
+    """
+    exit_call = dis.opmap["WITH_EXCEPT_START"]
+    return any(frame.f_code.co_code[frame.f_lasti] == exit_call for frame, _ in traceback.walk_stack(inspect.currentframe()))
 
 
 class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore]
@@ -123,12 +143,53 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
         with _as_files_have_it(path):
             return self._read(bucket, key, start or 0, end, None)
 
+    def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any) -> Any:
+        """Reads several files in batches."""
+        paths = self.expand_path(path, recursive=recursive, maxdepth=options.get("maxdepth"))
+        if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
+            return self.cat_file(paths[0], **options)
+        results = self.cat_ranges(paths, options.get("start"), options.get("end"), on_error="raise" if on_error == "raise" else "return")
+        return {path: result for path, result in zip(paths, results) if on_error == "return" or not isinstance(result, Exception)}
+
+    def cat_ranges(self, paths: list[str], starts: Any, ends: Any, max_gap: int | None = None, on_error: str = "return", **_: Any) -> list[Any]:
+        """Reads ranges of files, in one batch per bucket."""
+        if max_gap is not None:
+            raise NotImplementedError("max_gap is not supported: ranges are read in batches, and need no merging")
+        if not isinstance(paths, list):
+            raise TypeError(f"paths must be a list, not {type(paths).__name__}")
+        starts, ends = (offsets if isinstance(offsets, list) else [offsets] * len(paths) for offsets in (starts, ends))
+        results: dict[int, bytes | Error] = {}
+        batches: defaultdict[str, dict[int, tuple[str, int, int | None]]] = defaultdict(dict)
+        for index, (path, start, end) in enumerate(zip(paths, starts, ends, strict=True)):
+            (bucket, key), start = self._parts(path), start or 0
+            if end is None or min(start, end) >= 0:
+                batches[bucket][index] = (key, start, end)
+                continue
+            # This range depends on the object's size, so a batch cannot express it.
+            try:
+                results[index] = self._read(bucket, key, start, end, None)
+            except Error as error:
+                results[index] = error
+        for bucket, items in batches.items():
+            try:
+                results.update(zip(items, self.client.get_many(bucket, items.values(), return_exceptions=True)))
+            except Error as error:
+                results.update(dict.fromkeys(items, error))
+        contents: list[bytes | Exception] = []
+        for index, path in enumerate(paths):
+            content: bytes | Exception = results[index]
+            if isinstance(content, Error):
+                content = b"" if content.code in EMPTY_RANGE_CODES else _to_file_error(path, content)
+            if isinstance(content, Exception) and on_error != "return":
+                raise content
+            contents.append(content)
+        return contents
+
     def _read(self, bucket: str, key: str, start: int, end: int | None, etag: str | None) -> bytes:
         try:
             return self.client.get_object(bucket, key, start=start, stop=end, if_match=etag)
         except Error as error:
-            # Files have empty ranges.
-            if error.code in ("InvalidRange", "InvalidArgument"):
+            if error.code in EMPTY_RANGE_CODES:
                 return b""
             raise
 
@@ -141,18 +202,9 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
         """By way of this process: the store copies by requests over HTTP only."""
         if self.isdir(path1):
             return
-        with self.open(path1, "rb") as source:
-            target = self.open(path2, "wb")
-            try:
-                while block := source.read(IN_MEMORY_BYTES):
-                    target.write(block)
-            except BaseException:
-                # Closed like others, it would become an object of what was read before.
-                target.autocommit = False
-                target.close()
-                target.discard()
-                raise
-            target.close()
+        with self.open(path1, "rb") as source, self.open(path2, "wb") as target:
+            while block := source.read(IN_MEMORY_BYTES):
+                target.write(block)
 
     def rm_file(self, path: str) -> None:
         bucket, key = self._parts(path)
@@ -193,10 +245,29 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
 
 
 class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
-    """Reads ranges of one version of an object; what is written becomes an object when the file is closed, as a whole or not at all."""
+    """Reads ranges of one version of an object; what is written becomes an object when the file is closed, as a whole or not at all.
+
+    Nothing is stored if the ``with`` block around the file raises.
+    """
 
     fs: TenfourFileSystem
     _written: IO[bytes]
+    _is_discarded = False
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        # A file that is opened while an exception is handled, such as a crash report, is not affected by that exception.
+        self._earlier_exception = sys.exception()
+        super().__init__(*arguments, **options)
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None and self.writable():
+            self.discard()
+        self.close()
+
+    def close(self) -> None:
+        if sys.exception() not in (None, self._earlier_exception) and self.writable() and _is_leaving_failed_block():
+            self.discard()
+        super().close()
 
     def _fetch_range(self, start: int, end: int) -> bytes:
         bucket, key = self.fs._parts(self.path)
@@ -214,6 +285,8 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
             self.commit()
 
     def commit(self) -> None:
+        if self._is_discarded:
+            return
         bucket, key = self.fs._parts(self.path)
         size = self._written.tell()
         with self._written, _as_files_have_it(self.path):
@@ -228,7 +301,9 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
                 self.fs.client.put_object(bucket, key, body, only_if_absent="x" in self.mode)
 
     def discard(self) -> None:
-        self._written.close()
+        self._is_discarded = self.closed = True
+        if hasattr(self, "_written"):
+            self._written.close()
 
 
 def _folder(name: str) -> Details:

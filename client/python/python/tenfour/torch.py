@@ -14,7 +14,8 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -24,9 +25,12 @@ from torch.utils import data  # type: ignore[import-not-found, unused-ignore]
 
 from ._checkpoint import CheckpointReader, CheckpointWriter, memory_of
 from ._client import Client
-from .errors import BufferTooSmall
+from .errors import BufferTooSmall, Error
 
 __all__ = ["CheckpointReader", "CheckpointWriter", "IterableDataset", "MapDataset"]
+
+# Larger objects are read singly, straight into their tensors: the copies that a batch needs would cost more than it saves.
+BATCHED_BYTES_MAX = 1 << 20
 
 Transform = Callable[[str, torch.Tensor], Any]
 
@@ -56,17 +60,37 @@ class _Objects:
                 # It was replaced since it was listed.
                 size = client.head_object(self.bucket, key).size
 
-    def start(self, client: Client, key: str, size: int) -> Future[Any]:
+    def convert(self, key: str, body: bytes | Error) -> Any:
+        """Turns a result of a batch into an item."""
+        if isinstance(body, Error):
+            body.add_note(f"key: {key!r}")
+            raise body
+        content = torch.empty(len(body), dtype=torch.uint8)
+        if body:
+            memoryview(memory_of(content))[:] = body
+        return content if self.transform is None else self.transform(key, content)
+
+    def start(self, client: Client, objects: Sequence[tuple[str, int]]) -> list[Callable[[], Any]]:
+        """Reads the small objects as one batch, and the others on threads. Returns, for each key and size, a function that waits for the item."""
         if os.getpid() not in self._pools:
             self._pools[os.getpid()] = ThreadPoolExecutor(self.threads, "tenfour-data")
-        return self._pools[os.getpid()].submit(self.read, client, key, size)
+        submit = self._pools[os.getpid()].submit
+        items: dict[int, Callable[[], Any]] = {
+            index: submit(self.read, client, key, size).result for index, (key, size) in enumerate(objects) if size > BATCHED_BYTES_MAX
+        }
+        small_keys = {index: key for index, (key, _) in enumerate(objects) if index not in items}
+        bodies = client.get_many(self.bucket, small_keys.values(), return_exceptions=True)
+        for (index, key), body in zip(small_keys.items(), bodies):
+            items[index] = partial(self.convert, key, body) if self.transform is None else submit(self.convert, key, body).result
+        return [items[index] for index in range(len(objects))]
 
 
 class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
     """The objects below a prefix, or those of ``keys``, in their order.
 
     An item is a tensor of the object's bytes, or what ``transform`` makes of its key and that tensor. Keys and sizes are listed once, when this is
-    made. The items of a batch are read at once, by up to ``threads`` threads, on which ``transform`` runs too.
+    made. A ``DataLoader``'s batch is read with one ``get_many``. Objects of more than 1 MiB are read singly by up to ``threads`` threads, on which
+    ``transform`` runs too.
     """
 
     def __init__(
@@ -100,15 +124,14 @@ class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         """A batch, as a ``DataLoader`` asks for it."""
         client = self._objects.client.in_this_process()
-        reading = [self._objects.start(client, *self._listed[index]) for index in indices]
-        return [item.result() for item in reading]
+        return [wait() for wait in self._objects.start(client, [self._listed[index] for index in indices])]
 
 
 class IterableDataset(data.IterableDataset):  # type: ignore[misc, type-arg, unused-ignore]
     """The objects below a prefix as they are listed, for buckets that are too large to be listed before.
 
     Items are those of :class:`MapDataset`. Every worker of a ``DataLoader``, and every rank where ``torch.distributed`` is initialised when this is
-    made, gets others. ``threads`` objects are read ahead.
+    made, gets others. Objects are read in batches of ``threads``, one batch ahead.
     """
 
     def __init__(
@@ -126,8 +149,10 @@ class IterableDataset(data.IterableDataset):  # type: ignore[misc, type-arg, unu
         workers, number = (worker.num_workers, worker.id) if worker else (1, 0)
         listed = client.list_objects(self._objects.bucket, self._prefix)
         own = islice(listed, self._rank * workers + number, None, self._ranks * workers)
-        reading = deque(self._objects.start(client, entry.key, entry.size or 0) for entry in islice(own, self._objects.threads))
+        reading: deque[Callable[[], Any]] = deque()
+        while batch := [(entry.key, entry.size or 0) for entry in islice(own, self._objects.threads)]:
+            reading.extend(self._objects.start(client, batch))
+            while len(reading) > len(batch):
+                yield reading.popleft()()
         while reading:
-            item = reading.popleft().result()
-            reading.extend(self._objects.start(client, entry.key, entry.size or 0) for entry in islice(own, 1))
-            yield item
+            yield reading.popleft()()

@@ -1,0 +1,213 @@
+"""Loads safetensors files through a handle, tensor by tensor. The ``safetensors`` package is not needed.
+
+>>> with tenfour.safetensors.safe_open(client, "models", "model.safetensors", framework="pt") as model:
+...     embeddings = model.get_tensor("embeddings.weight")
+
+Only the header and the requested tensors are read, and all come from one version of the object. The header is not trusted: it is validated
+before any memory is allocated for a tensor.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import math
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
+
+from . import _numpy
+from ._client import Client
+from ._handle import ObjectHandle
+
+__all__ = ["SafetensorsFile", "TensorInfo", "load_file", "safe_open"]
+
+Framework: TypeAlias = Literal["np", "numpy", "pt", "torch"]
+
+LENGTH_BYTES = 8
+# The format's own limit.
+HEADER_BYTES_MAX = 100_000_000
+DIMENSIONS_MAX = 64
+# Bits per element, and the name in NumPy, ml_dtypes and PyTorch. Packed types have no name, and are only read as bytes.
+DTYPES: dict[str, tuple[int, str | None]] = {
+    "BOOL": (8, "bool"),
+    **{f"U{bits}": (bits, f"uint{bits}") for bits in (8, 16, 32, 64)},
+    **{f"I{bits}": (bits, f"int{bits}") for bits in (8, 16, 32, 64)},
+    **{f"F{bits}": (bits, f"float{bits}") for bits in (16, 32, 64)},
+    "BF16": (16, "bfloat16"),
+    "C64": (64, "complex64"),
+    "F8_E4M3": (8, "float8_e4m3fn"),
+    "F8_E4M3FNUZ": (8, "float8_e4m3fnuz"),
+    "F8_E5M2": (8, "float8_e5m2"),
+    "F8_E5M2FNUZ": (8, "float8_e5m2fnuz"),
+    "F8_E8M0": (8, "float8_e8m0fnu"),
+    "F6_E2M3": (6, None),
+    "F6_E3M2": (6, None),
+    "F4": (4, None),
+}
+
+
+@dataclass(frozen=True)
+class TensorInfo:
+    """A tensor's entry in the header."""
+
+    dtype: str
+    """The format's name of the type, such as ``BF16``."""
+    shape: tuple[int, ...]
+    offset: int
+    """Position of the tensor's data in the object."""
+    size: int
+    """Length of the data in bytes."""
+
+
+class SafetensorsFile:
+    """The tensors of an open object. Raises ``ValueError`` if the object is not a valid safetensors file. Closing it closes the handle."""
+
+    def __init__(self, handle: ObjectHandle, framework: Framework = "numpy", device: Any = "cpu") -> None:
+        if framework not in ("np", "numpy", "pt", "torch"):
+            raise ValueError(f"unsupported framework {framework!r}: must be numpy or pt")
+        self._uses_torch = framework in ("pt", "torch")
+        if not self._uses_torch and device != "cpu":
+            raise ValueError(f"NumPy arrays cannot be on the device {device!r}: pass framework='pt'")
+        self.handle = handle
+        self._device = device
+        try:
+            self._metadata, self._tensors = _read_header(handle)
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"{handle.key!r} is not a valid safetensors file: {error}") from error
+
+    def keys(self) -> list[str]:
+        """Returns the tensors' names, sorted."""
+        return sorted(self._tensors)
+
+    def offset_keys(self) -> list[str]:
+        """Returns the tensors' names in the order of their data."""
+        return list(self._tensors)
+
+    def metadata(self) -> dict[str, str] | None:
+        """Returns the header's ``__metadata__``."""
+        return self._metadata
+
+    def info(self, name: str) -> TensorInfo:
+        """Raises ``KeyError`` if there is no such tensor."""
+        return self._tensors[name]
+
+    def get_tensor(self, name: str, *, rows: slice | None = None) -> Any:
+        """Reads a tensor into new memory. ``rows`` selects a contiguous range of the first dimension, such as one rank's shard."""
+        info = self.info(name) if rows is None else _select_rows(self.info(name), rows)
+        dtype_name = DTYPES[info.dtype][1]
+        if dtype_name is None:
+            raise TypeError(f"tensor {name!r} has the packed dtype {info.dtype}: read its bytes with read_into")
+        if not self._uses_torch:
+            array = _numpy.numpy().empty(info.shape, _numpy_dtype(dtype_name))
+            self.handle.read_into(info.offset, _numpy.as_bytes(array))
+            return array
+        torch = importlib.import_module("torch")
+        device = torch.device(self._device)
+        # The client reads into host and CUDA memory. Other devices get a copy.
+        tensor = torch.empty(info.shape, dtype=getattr(torch, dtype_name), device=device if device.type == "cuda" else "cpu")
+        if info.size:
+            memory = tensor.reshape(-1).view(torch.uint8)
+            self.handle.read_into(info.offset, memory if memory.is_cuda else memory.numpy())
+        return tensor.to(device)
+
+    def read_into(self, name: str, buffer: Any) -> None:
+        """Reads a tensor's bytes into an existing buffer, array or GPU array of exactly its size."""
+        info = self.info(name)
+        buffer_bytes = buffer.nbytes if hasattr(buffer, "nbytes") else memoryview(buffer).nbytes
+        if buffer_bytes != info.size:
+            raise ValueError(f"tensor {name!r} has {info.size} bytes, but the buffer has {buffer_bytes}")
+        if len(info.shape) > 1 and hasattr(buffer, "flags") and not buffer.flags.c_contiguous:
+            raise BufferError(f"tensor {name!r} is stored in C order, but the array is not C-contiguous")
+        self.handle.read_into(info.offset, buffer)
+
+    def close(self) -> None:
+        self.handle.close()
+
+    def __enter__(self) -> SafetensorsFile:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def safe_open(
+    client: Client, bucket: str, key: str, framework: Framework = "numpy", device: Any = "cpu", *, version_id: str | None = None, one_sided: bool = False
+) -> SafetensorsFile:
+    """Opens an object as a safetensors file. ``version_id`` and ``one_sided`` are as for :meth:`tenfour.Client.open`."""
+    handle = client.open(bucket, key, version_id=version_id, one_sided=one_sided)
+    try:
+        return SafetensorsFile(handle, framework, device)
+    except BaseException:
+        handle.close()
+        raise
+
+
+def load_file(
+    client: Client, bucket: str, key: str, framework: Framework = "numpy", device: Any = "cpu", *, version_id: str | None = None, one_sided: bool = False
+) -> dict[str, Any]:
+    """Reads all tensors of a safetensors file."""
+    with safe_open(client, bucket, key, framework, device, version_id=version_id, one_sided=one_sided) as file:
+        return {name: file.get_tensor(name) for name in file.offset_keys()}
+
+
+def _numpy_dtype(name: str) -> Any:
+    np = _numpy.numpy()
+    if not name.startswith(("bfloat", "float8")):
+        return np.dtype(name).newbyteorder("<")
+    try:
+        return np.dtype(getattr(importlib.import_module("ml_dtypes"), name))
+    except ModuleNotFoundError as error:
+        raise TypeError(f"NumPy has no dtype {name}: pip install ml_dtypes, or pass framework='pt'") from error
+
+
+def _select_rows(info: TensorInfo, rows: slice) -> TensorInfo:
+    if not info.shape or rows.step not in (None, 1):
+        raise ValueError(f"cannot select {rows} of a tensor of shape {info.shape}: rows must be a contiguous range of the first dimension")
+    selected = range(info.shape[0])[rows]
+    row_bytes = info.size // max(info.shape[0], 1)
+    return TensorInfo(info.dtype, (len(selected), *info.shape[1:]), info.offset + selected.start * row_bytes, len(selected) * row_bytes)
+
+
+def _read_header(handle: ObjectHandle) -> tuple[dict[str, str] | None, dict[str, TensorInfo]]:
+    """Returns the metadata, and the tensors in the order of their data, which must fill the rest of the object exactly."""
+    if handle.size < LENGTH_BYTES:
+        raise ValueError(f"it has only {handle.size} bytes")
+    header_bytes = int.from_bytes(handle.read(0, LENGTH_BYTES), "little")
+    if header_bytes > min(HEADER_BYTES_MAX, handle.size - LENGTH_BYTES):
+        raise ValueError(f"its header length of {header_bytes} exceeds the object's size or the limit of {HEADER_BYTES_MAX} bytes")
+    header = json.loads(handle.read(LENGTH_BYTES, header_bytes).decode(), object_pairs_hook=_reject_duplicates)
+    if not isinstance(header, dict):
+        raise ValueError("its header is not a JSON object")
+    metadata = header.pop("__metadata__", None)
+    if metadata is not None and not (isinstance(metadata, dict) and all(isinstance(value, str) for value in metadata.values())):
+        raise ValueError("its __metadata__ is not a map of strings")
+    position = LENGTH_BYTES + header_bytes
+    tensors = [(name, _parse_entry(name, entry, position)) for name, entry in header.items()]
+    tensors.sort(key=lambda tensor: (tensor[1].offset, tensor[1].size))
+    for name, info in tensors:
+        if info.offset != position:
+            raise ValueError(f"tensor {name!r:.200} overlaps another, or follows a gap")
+        position += info.size
+    if position != handle.size:
+        raise ValueError(f"its tensors end at byte {position}, but the object has {handle.size} bytes")
+    return metadata, dict(tensors)
+
+
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    members = dict(pairs)
+    if len(members) != len(pairs):
+        raise ValueError("its header repeats a name")
+    return members
+
+
+def _parse_entry(name: str, entry: Any, data_offset: int) -> TensorInfo:
+    match entry:
+        case {"dtype": str(dtype), "shape": list(shape), "data_offsets": [start, end]} if len(shape) <= DIMENSIONS_MAX and all(
+            type(number) is int and 0 <= number < 1 << 63 for number in (*shape, start, end)
+        ):
+            if dtype not in DTYPES:
+                raise ValueError(f"tensor {name!r:.200} has the unknown dtype {dtype!r:.40}")
+            if math.prod(shape) * DTYPES[dtype][0] != (end - start) * 8:
+                raise ValueError(f"tensor {name!r:.200} has {end - start} bytes, which does not match its shape and dtype")
+            return TensorInfo(dtype, tuple(shape), data_offset + start, end - start)
+    raise ValueError(f"tensor {name!r:.200} lacks a valid dtype, shape or data_offsets")

@@ -1,0 +1,195 @@
+//! Batches: functions that read or store many objects in one call. An item's failure is returned
+//! in its place, as an exception object.
+
+use crate::calls::{BUFFER_TOO_SMALL, ClientCore};
+use crate::client::{NativeClient, ObjectTuple, to_object_tuple};
+use crate::errors;
+use crate::memory::{Memory, PythonMemory, readable_slice};
+use pyo3::exceptions::PyBufferError;
+use pyo3::prelude::{Bound, IntoPyObject, Py, PyAny, PyResult, Python, pyfunction};
+use pyo3::types::PyBytes;
+use tenfour_client::native::{
+    Buffer, Error, GetItem, GotItem, GotMany, Headers, Precondition, PutItem, PutOptions, Range,
+    Stored,
+};
+
+/// Buffer space per item in the first request, when no sizes are known yet.
+const GUESSED_ITEM_BYTES: usize = 128 << 10;
+/// Above this average size, single GETs are faster than a batch, because they save a copy.
+const BATCHED_ITEM_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of the buffer of one request.
+const STAGING_BYTES_MAX: usize = 32 << 20;
+
+/// A key, a start offset and an exclusive end offset. A negative start selects a suffix.
+type ItemTuple = (String, i64, Option<u64>);
+/// An item's position and length in the buffer, its offset in the object, and the object.
+type ItemReadTuple = (usize, usize, u64, ObjectTuple);
+/// A result for each item, the total size of the items that did not fit, and the transport.
+type BatchReadTuple = (Vec<ItemOutcome<ItemReadTuple>>, u64, String);
+/// The ETag, and the transports to the gateway and to the nodes.
+type StoredTuple = (String, String, String);
+
+/// An item's result as Python sees it: a value or an exception object.
+#[derive(IntoPyObject)]
+pub enum ItemOutcome<T> {
+    Value(T),
+    Exception(Py<PyAny>),
+}
+
+impl<T> ItemOutcome<T> {
+    pub fn new(py: Python<'_>, result: Result<T, Error>) -> Self {
+        match result {
+            Ok(value) => Self::Value(value),
+            Err(error) => {
+                Self::Exception(errors::to_exception(py, &error).into_value(py).into_any())
+            }
+        }
+    }
+}
+
+fn to_get_item((key, start, stop): ItemTuple) -> GetItem {
+    GetItem::new(key).with_range(match (start, stop) {
+        (0, None) => Range::All,
+        (..0, _) => Range::Last(start.unsigned_abs()),
+        _ => Range::From(start.unsigned_abs(), stop),
+    })
+}
+
+fn require_host_memory(memory: Memory) -> PyResult<PythonMemory> {
+    match memory {
+        Memory::Host(memory) => Ok(memory),
+        Memory::Device(_) => Err(PyBufferError::new_err(
+            "batches need host memory: for an array on a GPU, use put_object or get_object_into",
+        )),
+    }
+}
+
+/// Reads items into a buffer of the client's own.
+async fn read_staged(
+    core: &ClientCore,
+    bucket: &str,
+    items: &[GetItem],
+    buffer_bytes: usize,
+) -> Result<(Buffer, GotMany), Error> {
+    let buffer_bytes = buffer_bytes.clamp(1, STAGING_BYTES_MAX);
+    // Leave half of the free pool to concurrent calls.
+    let buffer = if buffer_bytes <= core.client.free_bytes() / 2 {
+        core.client.buffer(buffer_bytes).await?
+    } else {
+        core.client.adopt_bytes(vec![0; buffer_bytes].into())
+    };
+    let (buffer, result) = core.client.get_many(bucket, items, buffer).await;
+    let batch = result?;
+    Ok((buffer.ok_or(Error::Broken)?, batch))
+}
+
+/// Reads items into new `bytes` objects. Returns `None` for the items that are too large to gain
+/// from a batch, which the caller reads singly.
+#[pyfunction]
+pub fn get_many(
+    py: Python<'_>,
+    client: &NativeClient,
+    bucket: &str,
+    items: Vec<ItemTuple>,
+) -> PyResult<Vec<Option<ItemOutcome<Py<PyBytes>>>>> {
+    let core = client.core(py)?;
+    let mut outcomes: Vec<_> = items.iter().map(|_| None).collect();
+    let mut buffer_bytes = items.len() * GUESSED_ITEM_BYTES;
+    let mut pending: (Vec<usize>, Vec<GetItem>) =
+        items.into_iter().map(to_get_item).enumerate().unzip();
+    let mut is_size_known = false;
+    while !pending.0.is_empty() {
+        let (indexes, items) = std::mem::take(&mut pending);
+        let (buffer, batch) = core.wait(py, || read_staged(&core, bucket, &items, buffer_bytes))?;
+        let requested_count = items.len();
+        for ((index, item), result) in indexes.into_iter().zip(items).zip(batch.items) {
+            if matches!(&result, Err(error) if error.code() == Some(BUFFER_TOO_SMALL)) {
+                pending.0.push(index);
+                pending.1.push(item);
+                continue;
+            }
+            let copy_out = |item: GotItem| {
+                core.record_copy(item.bytes);
+                PyBytes::new(py, &buffer[item.span()]).unbind()
+            };
+            outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_out)));
+        }
+        // A request with known sizes reads nothing only if the objects keep growing.
+        let is_stuck = is_size_known && pending.0.len() == requested_count;
+        if is_stuck || batch.missing_bytes > pending.0.len() as u64 * BATCHED_ITEM_BYTES_MAX {
+            break;
+        }
+        (buffer_bytes, is_size_known) = (batch.missing_bytes as usize, true);
+    }
+    Ok(outcomes)
+}
+
+/// Reads items into the caller's buffer.
+#[pyfunction]
+pub fn get_many_into(
+    py: Python<'_>,
+    client: &NativeClient,
+    bucket: &str,
+    items: Vec<ItemTuple>,
+    buffer: &Bound<'_, PyAny>,
+) -> PyResult<BatchReadTuple> {
+    let core = client.core(py)?;
+    let items: Vec<GetItem> = items.into_iter().map(to_get_item).collect();
+    let memory = require_host_memory(Memory::from_writable_object(buffer)?)?;
+    let batch = core
+        .wait_or_disconnect(py, || async {
+            let destination = core.prepare_destination(memory).await?;
+            core.client.get_many(bucket, &items, destination).await.1
+        })?
+        .map_err(|error| errors::to_exception(py, &error))?;
+    let to_tuple = |item: GotItem| {
+        let object = to_object_tuple(item.object);
+        (item.offset, item.bytes, item.range.0, object)
+    };
+    let outcomes = batch
+        .items
+        .into_iter()
+        .map(|result| ItemOutcome::new(py, result.map(to_tuple)));
+    Ok((
+        outcomes.collect(),
+        batch.missing_bytes,
+        batch.served.carrier,
+    ))
+}
+
+/// Stores buffers as objects, all with the same headers.
+#[pyfunction]
+pub fn put_many(
+    py: Python<'_>,
+    client: &NativeClient,
+    bucket: &str,
+    objects: Vec<(String, Bound<'_, PyAny>)>,
+    headers: Vec<(String, String)>,
+    only_if_absent: bool,
+) -> PyResult<Vec<ItemOutcome<StoredTuple>>> {
+    let core = client.core(py)?;
+    let options = PutOptions {
+        headers: Headers(headers),
+        precondition: match only_if_absent {
+            true => Precondition::Absent,
+            false => Precondition::None,
+        },
+        ..PutOptions::default()
+    };
+    let mut items = Vec::with_capacity(objects.len());
+    for (key, data) in objects {
+        let region = core
+            .client
+            .adopt(require_host_memory(Memory::from_object(&data)?)?);
+        let body = readable_slice(&region, 0..region.bytes())
+            .map_err(|error| errors::to_exception(py, &error))?;
+        items.push(PutItem::new(key, body).with_options(options.clone()));
+    }
+    let client = &core.client;
+    let results = core.wait(py, || async move { client.put_many(bucket, &items).await })?;
+    let to_tuple = |Stored { etag, served, .. }| (etag.to_string(), served.carrier, served.fabric);
+    Ok(results
+        .into_iter()
+        .map(|result| ItemOutcome::new(py, result.map(to_tuple)))
+        .collect())
+}

@@ -1,0 +1,179 @@
+//! Open objects: the class `tenfour._native.NativeHandle`, and the functions that create it.
+
+use crate::batches::ItemOutcome;
+use crate::calls::{ClientCore, ResolvedMemory};
+use crate::client::{NativeClient, ObjectTuple, to_object_tuple};
+use crate::errors;
+use crate::memory::{MappedRange, Memory, PythonMemory};
+use pyo3::prelude::{Bound, Py, PyAny, PyResult, Python, pyclass, pyfunction, pymethods};
+use pyo3::types::PyBytes;
+use std::sync::Arc;
+use tenfour_client::native::{ObjectHandle, OpenOptions};
+
+/// Mapped ranges up to this size are copied without releasing the GIL, which would cost more than
+/// the copy.
+const INLINE_COPY_BYTES_MAX: u64 = 64 << 10;
+
+/// An open version of an object. It keeps its client alive.
+#[pyclass(frozen, module = "tenfour._native")]
+pub struct NativeHandle {
+    handle: ObjectHandle,
+    client: Py<NativeClient>,
+}
+
+impl NativeHandle {
+    fn new(client: &Bound<'_, NativeClient>, handle: ObjectHandle) -> Self {
+        let client = client.clone().unbind();
+        Self { handle, client }
+    }
+
+    fn core(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
+        self.client.get().core(py)
+    }
+
+    fn clamp_length(&self, offset: u64, length: Option<u64>) -> u64 {
+        let remaining_bytes = self.handle.size().saturating_sub(offset);
+        length.map_or(remaining_bytes, |length| length.min(remaining_bytes))
+    }
+}
+
+#[pymethods]
+impl NativeHandle {
+    /// Returns the bucket, the key and the object's metadata.
+    fn describe(&self) -> (&str, &str, ObjectTuple) {
+        let object = to_object_tuple(self.handle.object().clone());
+        (self.handle.bucket(), self.handle.key(), object)
+    }
+
+    fn mode(&self, py: Python<'_>) -> PyResult<&'static str> {
+        self.core(py)?;
+        Ok(self.handle.mode().name())
+    }
+
+    fn load(&self, py: Python<'_>) -> PyResult<()> {
+        self.core(py)?.wait(py, || self.handle.load())
+    }
+
+    /// Reads a range into a new `bytes` object.
+    fn read(&self, py: Python<'_>, offset: u64, length: Option<u64>) -> PyResult<Py<PyBytes>> {
+        let (core, length) = (self.core(py)?, self.clamp_length(offset, length));
+        if length <= INLINE_COPY_BYTES_MAX
+            && let Some(view) = self.handle.try_view(offset..offset + length)
+        {
+            return Ok(PyBytes::new(py, &view).unbind());
+        }
+        let (bytes, memory) = PythonMemory::new_bytes(py, length as usize)?;
+        // Bypass the registration cache, which would keep the result alive.
+        let region = core.client.adopt(memory);
+        let core = &*core;
+        core.wait(py, || async move {
+            core.read_handle_range(&self.handle, offset, &region, 0..region.bytes())
+                .await
+        })?;
+        Ok(bytes)
+    }
+
+    /// Reads into the start of `buffer`, and returns the number of bytes read.
+    fn read_into(&self, py: Python<'_>, offset: u64, buffer: &Bound<'_, PyAny>) -> PyResult<usize> {
+        let core = self.core(py)?;
+        let destination = core.resolve_memory(py, Memory::from_writable_object(buffer)?)?;
+        core.wait_or_disconnect(py, || async {
+            match destination {
+                ResolvedMemory::Host(memory) => {
+                    core.read_handle_into(&self.handle, offset, memory).await
+                }
+                ResolvedMemory::Device(region) => self.handle.read_to_device(offset, &region).await,
+            }
+        })?
+        .map_err(|error| errors::to_exception(py, &error))
+    }
+
+    /// Returns a range of the mapping, or `None` if the object is not mapped.
+    fn try_view(
+        &self,
+        py: Python<'_>,
+        offset: u64,
+        length: Option<u64>,
+    ) -> PyResult<Option<MappedRange>> {
+        self.core(py)?;
+        let range = offset..offset + self.clamp_length(offset, length);
+        // Verifying a long range takes a while.
+        let view = py.detach(|| self.handle.try_view(range));
+        Ok(view.map(MappedRange::new))
+    }
+
+    fn close(&self, py: Python<'_>) -> PyResult<()> {
+        // A closed client's handles ended with its session, and a parent's are not the child's.
+        let Ok(core) = self.core(py) else {
+            return Ok(());
+        };
+        core.wait(py, || async {
+            self.handle.close().await;
+            Ok(())
+        })
+    }
+}
+
+impl Drop for NativeHandle {
+    /// Leaks the handle in a forked child, which must not close it for the parent.
+    fn drop(&mut self) {
+        if self.client.get().is_forked() {
+            std::mem::forget(self.handle.clone());
+        }
+    }
+}
+
+fn open_options(version: Option<String>, one_sided: bool) -> OpenOptions {
+    OpenOptions {
+        version,
+        one_sided,
+        ..OpenOptions::default()
+    }
+}
+
+#[pyfunction]
+pub fn open_object(
+    client: &Bound<'_, NativeClient>,
+    bucket: &str,
+    key: &str,
+    version: Option<String>,
+    one_sided: bool,
+) -> PyResult<NativeHandle> {
+    let (py, options) = (client.py(), open_options(version, one_sided));
+    let core = client.get().core(py)?;
+    let handle = core.wait(py, || core.client.open(bucket, key, &options))?;
+    Ok(NativeHandle::new(client, handle))
+}
+
+#[pyfunction]
+pub fn open_many(
+    client: &Bound<'_, NativeClient>,
+    bucket: &str,
+    keys: Vec<String>,
+    one_sided: bool,
+) -> PyResult<Vec<ItemOutcome<NativeHandle>>> {
+    let (py, options) = (client.py(), open_options(None, one_sided));
+    let core = client.get().core(py)?;
+    let results = core.wait(py, || async {
+        Ok(core.client.open_many(bucket, &keys, &options).await)
+    })?;
+    let wrap = |handle| NativeHandle::new(client, handle);
+    Ok(results
+        .into_iter()
+        .map(|result| ItemOutcome::new(py, result.map(wrap)))
+        .collect())
+}
+
+#[pyfunction]
+pub fn open_prefix(
+    client: &Bound<'_, NativeClient>,
+    bucket: &str,
+    prefix: &str,
+    one_sided: bool,
+) -> PyResult<Vec<NativeHandle>> {
+    let (py, options) = (client.py(), open_options(None, one_sided));
+    let core = client.get().core(py)?;
+    let handles = core.wait(py, || core.client.open_prefix(bucket, prefix, &options))?;
+    let wrap = |handle| NativeHandle::new(client, handle);
+    Ok(handles.into_iter().map(wrap).collect())
+}

@@ -1,0 +1,44 @@
+//! Exposes a range of a mapped object to Python, through the buffer protocol.
+
+use pyo3::ffi;
+use pyo3::prelude::{Bound, PyErr, PyResult, pyclass, pymethods};
+use std::ffi::c_int;
+
+/// Read-only memory that stays mapped for as long as a `memoryview` of it exists.
+#[pyclass(frozen, module = "tenfour._native")]
+pub struct MappedRange(Box<dyn AsRef<[u8]> + Send + Sync>);
+
+impl MappedRange {
+    pub fn new(data: impl AsRef<[u8]> + Send + Sync + 'static) -> Self {
+        Self(Box::new(data))
+    }
+}
+
+#[pymethods]
+impl MappedRange {
+    unsafe fn __getbuffer__(
+        slf: Bound<'_, Self>,
+        view: *mut ffi::Py_buffer,
+        flags: c_int,
+    ) -> PyResult<()> {
+        let data: &[u8] = (*slf.get().0).as_ref();
+        let (start, length) = (data.as_ptr().cast_mut(), data.len() as ffi::Py_ssize_t);
+        let is_read_only = 1;
+        // SAFETY: Python passes a valid `view`. The view takes a reference to this object, which
+        // owns the data, and requests for a writable view are rejected.
+        let status = unsafe {
+            ffi::PyBuffer_FillInfo(
+                view,
+                slf.as_ptr(),
+                start.cast(),
+                length,
+                is_read_only,
+                flags,
+            )
+        };
+        match status {
+            0 => Ok(()),
+            _ => Err(PyErr::fetch(slf.py())),
+        }
+    }
+}

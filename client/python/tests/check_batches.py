@@ -1,0 +1,305 @@
+#!/usr/bin/env python3
+"""Batches and open objects against a real cluster, over every transport: the client, fsspec and safetensors.
+
+usage: check_batches.py --tenfour PROGRAM [--native LIBRARY] [--only SUBSTRING]
+"""
+
+import argparse
+import asyncio
+import contextlib
+import gc
+import json
+import os
+import pickle
+import random
+import sys
+from unittest import mock
+
+import fsspec
+import harness
+import numpy as np
+import safetensors
+import safetensors.numpy as reference
+from harness import Stopped, check, eventually, is_let_go, raises
+
+BUCKET = "batches"
+MODES = {"shm": "mapped", "tcp": "request", "http": "unpinned"}
+DATA = random.Random(41).randbytes(3 << 20)
+
+
+class World:
+    """A cluster, and a client for each transport."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.clients = {name: tenfour.Client(cluster.endpoints[name], **cluster.keys) for name in ("shm", "tcp")}
+        self.clients["http"] = tenfour.Client(http=cluster.http, **cluster.keys)
+        self.client = self.clients["shm"]
+        self.client.create_bucket(BUCKET)
+        self.options = {"endpoints": cluster.endpoints["shm"], **cluster.keys}
+        self.files = TenfourFileSystem(**self.options)
+
+
+@check
+def batches_return_objects_of_every_size(world):
+    for name, client in world.clients.items():
+        objects = {f"sizes/{name}/{size}": DATA[7 : 7 + size] for size in (0, 1, 4096, 900_000, 100_000, 2_500_000, 5)}
+        stored = client.put_many(BUCKET, objects, metadata={"from": name}, content_type="a/b")
+        assert client.get_many(BUCKET, objects) == list(objects.values())
+        for key, result in zip(objects, stored):
+            info = client.head_object(BUCKET, key)
+            assert (info.etag, info.metadata, info.headers["content-type"], result.transport) == (result.etag, {"from": name}, "a/b", name)
+        assert client.get_many(BUCKET, []) == client.put_many(BUCKET, {}) == []
+
+
+@check
+def long_batches_are_split(world):
+    objects = {f"long/{number}": str(number).encode() for number in range(1100)}
+    assert len(world.client.put_many(BUCKET, iter(objects.items()))) == 1100
+    assert world.client.get_many(BUCKET, objects) == list(objects.values())
+    raises(tenfour.InvalidRequest, world.client.get_many_into, BUCKET, objects, bytearray(10_000))
+
+
+@check
+def items_fail_separately(world):
+    for name, client in world.clients.items():
+        key = f"items/{name}"
+        client.put_object(BUCKET, key, b"0123456789")
+        items = [(key, 2, 5), "missing", (key, -3, None), (key, 10, None), (key, 8, 99)]
+        results = client.get_many(BUCKET, items, return_exceptions=True)
+        assert results[::2] == [b"234", b"789", b"89"] and [error.code for error in results[1::2]] == ["NoSuchKey", "InvalidRange"], results
+        assert raises(tenfour.NotFound, client.get_many, BUCKET, items).__notes__ == ["key: 'missing'"]
+        results = client.put_many(BUCKET, {key: b"x", f"{key}/new": np.arange(3)}, only_if_absent=True, return_exceptions=True)
+        assert [type(result) for result in results] == [tenfour.PreconditionFailed, tenfour.Stored]
+        raises(tenfour.PreconditionFailed, client.put_many, BUCKET, {key: b"x"}, only_if_absent=True)
+    raises(TypeError, client.get_many, BUCKET, "one key")
+    raises(ValueError, client.get_many, BUCKET, [(key, 0, -1)])
+    raises(TypeError, client.put_many, BUCKET, {key: "text"})
+    raises(TypeError, client.put_many, BUCKET, {key: b"x"}, if_match="*")
+
+
+@check
+def batches_fill_a_buffer_and_release_it(world):
+    world.client.put_many(BUCKET, {"into/a": DATA[:60], "into/b": DATA[:500]})
+    for name, client in world.clients.items():
+        buffer = bytearray(100)
+        batch = client.get_many_into(BUCKET, ["into/a", "into/b", ("into/b", 10, 40)], buffer)
+        whole, oversized, part = batch.items
+        assert (type(oversized), batch.missing_bytes, batch.transport) == (tenfour.BufferTooSmall, 500, name)
+        assert buffer[whole.offset : whole.offset + whole.count] == DATA[:60]
+        assert (buffer[part.offset : part.offset + part.count], part.start, part.object.size) == (DATA[10:40], 10, 500)
+        eventually("the buffer is released", lambda: is_let_go(buffer))
+        raises(BufferError, client.get_many_into, BUCKET, ["into/a"], bytes(100))
+
+
+@check
+def handles_read_any_range(world):
+    world.client.put_object(BUCKET, "ranges", DATA, metadata={"a": "b"})
+    for name, client in world.clients.items():
+        for one_sided in (False, True):
+            with client.open(BUCKET, "ranges", one_sided=one_sided) as handle:
+                assert handle.mode == ("request" if name == "shm" and not one_sided else MODES[name])
+                assert (handle.key, handle.size, handle.info.metadata) == ("ranges", len(DATA), {"a": "b"})
+                assert handle.read() == DATA
+                for offset, length in (0, 0), (5, 4096), (77, 1 << 20), (len(DATA) - 3, 1 << 17), (len(DATA), 1), ((1 << 64) - 1, 1 << 17):
+                    expected, array = DATA[offset : offset + length], np.zeros(length, np.uint8)
+                    assert handle.read(offset, length) == handle.view(offset, length) == expected
+                    assert array[: handle.read_into(offset, array)].tobytes() == expected
+                raises(ValueError, handle.read, -1)
+                raises(BufferError, handle.read_into, 0, b"read-only")
+                raises(TypeError, pickle.dumps, handle)
+                if name != "shm":
+                    assert raises(tenfour.InvalidRequest, handle.load).code == "OneSidedUnavailable"
+            assert raises(tenfour.InvalidRequest, handle.read, 0, 1).code == "NoSuchHandle"
+
+
+@check
+def handles_never_return_another_version(world):
+    for name, client in world.clients.items():
+        client.put_object(BUCKET, "replaced", b"old")
+        with client.open(BUCKET, "replaced") as handle:
+            client.put_object(BUCKET, "replaced", b"new")
+            if name == "http":
+                assert raises(tenfour.PreconditionFailed, handle.read).code == "StaleHandle"
+            else:
+                assert handle.read() == b"old"
+
+
+@check
+def many_objects_are_opened(world):
+    world.client.put_many(BUCKET, {f"many/{number}": bytes([number]) * number for number in range(5)})
+    for client in world.clients.values():
+        handles = client.open_prefix(BUCKET, "many/", one_sided=True)
+        assert [handle.read() for handle in handles] == [bytes([number]) * number for number in range(5)]
+        handle, error = client.open_many(BUCKET, ["many/3", "missing"], return_exceptions=True)
+        assert (handle.size, type(error)) == (3, tenfour.NotFound)
+        raises(tenfour.NotFound, client.open_many, BUCKET, ["many/3", "missing"])
+
+
+@check
+def mapped_reads_need_no_gateway_and_views_outlive_the_client(world):
+    client = tenfour.Client(**world.options)
+    client.put_object(BUCKET, "mapped", DATA)
+    handle = client.open(BUCKET, "mapped", one_sided=True)
+    with Stopped(world.cluster.gateway()):
+        assert handle.read(9, 4096) == DATA[9:4105] and handle.read() == DATA
+        first, second = np.frombuffer(handle.view(), np.uint8), np.frombuffer(handle.view(100), np.uint8)
+    assert np.shares_memory(first, second) and not first.flags.writeable
+    client.close()
+    raises(tenfour.InvalidRequest, handle.read, 0, 1)
+    handle.close()
+    del handle, client
+    gc.collect()
+    assert first.tobytes() == DATA
+
+
+@check
+def a_forked_child_leaves_the_parents_handle_open(world):
+    world.client.put_object(BUCKET, "forked", b"old")
+    handle = world.client.open(BUCKET, "forked", one_sided=True)
+    view = handle.view()
+    world.client.delete_object(BUCKET, "forked")
+    if (child := os.fork()) == 0:
+        status = 1
+        try:
+            raises(tenfour.InvalidRequest, handle.read)
+            handle.close()
+            del handle
+            status = int(view != b"old")
+        finally:
+            os._exit(status)
+    assert os.waitpid(child, 0)[1] == 0
+    assert handle.read() == b"old"
+
+
+@check
+def batches_and_handles_are_awaited(world):
+    async def run():
+        async with await tenfour.AsyncClient.connect(**world.options) as client:
+            await client.put_many(BUCKET, {"async/a": b"first", "async/b": b"second"})
+            assert await client.get_many(BUCKET, ["async/b", "async/a"]) == [b"second", b"first"]
+            async with await client.open(BUCKET, "async/b") as handle:
+                await handle.load()
+                buffer = bytearray(9)
+                assert (await handle.read(1, 2), await handle.view(3), await handle.read_into(2, buffer)) == (b"ec", b"ond", 4)
+            handles = await client.open_prefix(BUCKET, "async/") + await client.open_many(BUCKET, ["async/a"])
+            assert [await handle.read() for handle in handles] == [b"first", b"second", b"first"]
+
+    asyncio.run(run())
+
+
+@check
+def fsspec_reads_many_files_in_batches(world):
+    files, missing = world.files, f"{BUCKET}/cat/missing"
+    contents = {f"{BUCKET}/cat/{number}": DATA[: number * 10] for number in range(4)}
+    files.pipe(contents)
+    with mock.patch.object(tenfour.Client, "get_object", side_effect=AssertionError("a single GET")):
+        assert files.cat(f"{BUCKET}/cat/*") == files.cat([*contents, missing], on_error="omit") == contents
+        assert files.cat(list(contents), start=5, end=15) == {path: content[5:15] for path, content in contents.items()}
+        assert type(files.cat([missing], on_error="return")[missing]) is FileNotFoundError
+        raises(FileNotFoundError, files.cat, [*contents, missing])
+    ranges = [(start, end) for start in (None, 0, 7, 30, 99, -4, -99) for end in (None, 0, 7, 99, -2)]
+    for path, content in contents.items():
+        results = files.cat_ranges([path] * len(ranges), *map(list, zip(*ranges)), on_error="raise")
+        assert results == [content[start:end] for start, end in ranges], (path, results)
+    assert [type(result) for result in files.cat_ranges([path, missing, "no-bucket/a"], 0, 1)] == [bytes, FileNotFoundError, FileNotFoundError]
+
+
+@check
+def fsspec_stores_nothing_when_the_block_raises(world):
+    files, path = world.files, f"{BUCKET}/aborted"
+    files.pipe_file(path, b"old")
+    openers = [
+        (lambda: files.open(path, "wb"), b"partial"),
+        (lambda: files.open(path, "wb", block_size=1 << 20), DATA),
+        (lambda: files.open(path, "w"), "partial"),
+        (lambda: files.open(path, "wb", compression="gzip"), b"partial"),
+        (lambda: fsspec.open(f"tenfour://{path}", "wb", **world.options), b"partial"),
+        (lambda: fsspec.open(f"tenfour://{path}", "wt", compression="gzip", **world.options), "partial"),
+    ]
+    for number, (open_file, content) in enumerate(openers):
+        for transaction in contextlib.nullcontext(), files.transaction:
+            with transaction, contextlib.suppress(ZeroDivisionError), open_file() as file:
+                file.write(content)
+                raise ZeroDivisionError
+            del file
+            gc.collect()
+            assert files.cat_file(path) == b"old", number
+
+
+@check
+def fsspec_stores_files_that_report_an_exception(world):
+    log = world.files.open(f"{BUCKET}/log", "w")
+    try:
+        raise ZeroDivisionError
+    except ZeroDivisionError:
+        log.write("failed")
+        log.close()
+        with world.files.open(f"{BUCKET}/report", "w") as report:
+            report.write("failed")
+    assert world.client.get_many(BUCKET, ["log", "report"]) == [b"failed"] * 2
+
+
+@check
+def safetensors_match_the_reference(world):
+    numbers = np.random.default_rng(41).random((300, 200)) * 100
+    dtypes = "bool uint8 int8 uint16 int16 uint32 int32 uint64 int64 float16 float32 float64 complex64".split()
+    tensors = {dtype: numbers.astype(dtype) for dtype in dtypes} | {"scalar": np.array(1.5), "empty": np.empty((0, 3), np.float32)}
+    content = reference.save(tensors, metadata={"step": "1"})
+    world.client.put_object(BUCKET, "model", content)
+    expected = reference.load(content)
+    for client in world.clients.values():
+        loaded = tenfour.safetensors.load_file(client, BUCKET, "model", one_sided=True)
+        assert loaded.keys() == expected.keys()
+        for name, tensor in expected.items():
+            np.testing.assert_array_equal(loaded[name], tensor, strict=True)
+    with tenfour.safetensors.safe_open(world.client, BUCKET, "model") as model:
+        world.client.delete_object(BUCKET, "model")
+        assert (model.keys(), model.metadata()) == (sorted(tensors), {"step": "1"})
+        for rows in slice(10, 20), slice(-5, None), slice(20, 10), slice(400, 500):
+            np.testing.assert_array_equal(model.get_tensor("int16", rows=rows), tensors["int16"][rows], strict=True)
+        array = np.zeros_like(numbers)
+        model.read_into("float64", array)
+        assert np.array_equal(array, numbers)
+        raises(ValueError, model.read_into, "float32", array)
+        raises(BufferError, model.read_into, "float64", np.asfortranarray(array))
+        raises(KeyError, model.get_tensor, "missing")
+
+
+@check
+def invalid_safetensors_are_rejected_as_by_the_reference(world):
+    def encode(header, data_bytes=4):
+        text = header if isinstance(header, bytes) else json.dumps(header).encode()
+        return len(text).to_bytes(8, "little") + text + bytes(data_bytes)
+
+    valid = {"dtype": "U8", "shape": [4], "data_offsets": [0, 4]}
+    changes = [{"dtype": "U9"}, {"dtype": []}, {"shape": [5]}, {"shape": [-2, -2]}, {"shape": [4.0]}, {"shape": [True, 4]}, {"shape": [1 << 62] * 9}]
+    changes += [{"data_offsets": offsets} for offsets in ([4, 0], [0], [1, 5], [-4, 0], None)]
+    contents = [encode({"a": valid | change}) for change in changes] + [encode({"a": valid}, size) for size in (3, 5)]
+    contents += [encode(header) for header in ([], {"a": 1}, {"a": valid, "b": valid}, {"a": valid, "__metadata__": {"a": 1}}, b"\xff", b"[" * 100_000)]
+    contents += [b"", b"short", b"\xff" * 20, encode({"a": valid})[:12]]
+    world.client.put_many(BUCKET, {f"invalid/{number}": content for number, content in enumerate(contents)} | {"valid": encode({"a": valid})})
+    assert tenfour.safetensors.load_file(world.client, BUCKET, "valid")["a"].shape == (4,)
+    for number, content in enumerate(contents):
+        raises(safetensors.SafetensorError, reference.load, content)
+        raises(ValueError, tenfour.safetensors.safe_open, world.client, BUCKET, f"invalid/{number}")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--tenfour", required=True)
+    parser.add_argument("--native")
+    parser.add_argument("--only", default="")
+    arguments = parser.parse_args()
+    harness.package(arguments.native)
+    import tenfour
+    import tenfour.safetensors
+    from tenfour.fs import TenfourFileSystem
+
+    fsspec.register_implementation("tenfour", TenfourFileSystem, clobber=True)
+    cluster = harness.Cluster(arguments.tenfour)
+    try:
+        failed = harness.run(arguments.only, World(cluster))
+    finally:
+        cluster.stop()
+    sys.exit(1 if failed else 0)
