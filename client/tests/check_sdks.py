@@ -99,6 +99,12 @@ def cpp_example(sdk):
 
 
 @check
+def c_and_cpp_batches_and_handles(sdk):
+    sdk.everywhere(sdk.compiled(C, CLIENT / "c" / "tests" / "batches.c"), said="passed")
+    sdk.everywhere(sdk.compiled(CPP, CLIENT / "c" / "examples" / "batches.cpp"), said="a cat, NoSuchKey, dog, small, dog, 2 pets, 5 bytes")
+
+
+@check
 def released_c_and_cpp_examples(sdk):
     """With today's headers, as when a user recompiles; and with the release's, as when only the library is replaced."""
     for headers in [], [f"-I{RELEASED / 'include'}"]:

@@ -212,6 +212,97 @@ TENFOUR_RESULT tenfour_error *tenfour_head_object(tenfour_client *client, const 
 TENFOUR_RESULT tenfour_error *tenfour_delete_object(tenfour_client *client, const char *bucket, const char *key,
                                                     const tenfour_delete_options *options, tenfour_call *call);
 
+/* ---- Batches ----
+ *
+ * A batch reads or stores many objects of one bucket, at a fraction of the cost of single calls. It is neither a snapshot nor a transaction: each item
+ * is authorized, committed and retried by itself. A call that returns NULL has a result for each item, so check each result's `error`. Batches need
+ * host memory.
+ */
+
+#define TENFOUR_BATCH_ITEMS_MAX 1024
+
+typedef struct tenfour_handle tenfour_handle;
+
+typedef struct tenfour_get_item {
+    const char *key;
+    uint64_t start, length, last; /* a range, as in tenfour_get_options; all 0: the whole object */
+} tenfour_get_item;
+
+typedef struct tenfour_put_item {
+    const char *key;
+    const void *data;
+    size_t size;
+    const tenfour_put_options *options; /* may be NULL */
+} tenfour_put_item;
+
+typedef struct tenfour_result {
+    const tenfour_error *error;   /* NULL if the item succeeded */
+    const tenfour_object *object; /* NULL if it failed; without a `version_id` after tenfour_put_many */
+    size_t offset;                /* after tenfour_get_many: the position of the item's `object->count` bytes in `data` */
+    tenfour_handle *handle;       /* after tenfour_open_many and tenfour_open_prefix, unless the item failed; you must free it */
+} tenfour_result;
+
+typedef struct tenfour_batch {
+    const tenfour_result *const *results; /* in the order of the items: batch->results[0]->error */
+    size_t count;
+} tenfour_batch;
+
+/* Frees the results with their errors and objects, but not their handles. */
+void tenfour_batch_free(tenfour_batch *batch);
+
+/* Reads the items into `data`, packed without padding. An item that does not fit fails with TENFOUR_BUFFER_TOO_SMALL, and its `needed` is the total
+ * size of all such items. */
+TENFOUR_RESULT tenfour_error *tenfour_get_many(tenfour_client *client, const char *bucket, const tenfour_get_item *items, size_t count, void *data,
+                                               size_t size, tenfour_batch **batch, tenfour_call *call);
+/* Stores the items concurrently. If the call is cancelled, any of them may have been stored. */
+TENFOUR_RESULT tenfour_error *tenfour_put_many(tenfour_client *client, const char *bucket, const tenfour_put_item *items, size_t count,
+                                               tenfour_batch **batch, tenfour_call *call);
+
+/* ---- Open objects ----
+ *
+ * A handle names one version of an object, as a file descriptor names a file. Reads through it need no metadata lookup, and return that version even
+ * after an overwrite. If the version is no longer available, they fail with TENFOUR_PRECONDITION_FAILED and the code "StaleHandle". Any number of
+ * threads may use a handle. After its client is freed, calls on it fail with TENFOUR_CANCELLED.
+ */
+
+typedef struct tenfour_open_options {
+    size_t struct_size;     /* sizeof(tenfour_open_options) */
+    const char *version_id; /* only for tenfour_open; NULL: the current version */
+    bool one_sided;         /* have the gateway load the object, if it can, so that reads over shm and verbs bypass its CPU */
+} tenfour_open_options;
+
+/* A read-only range of an object. */
+typedef struct tenfour_view {
+    const void *data; /* NULL if `size` is 0 */
+    size_t size;
+} tenfour_view;
+
+TENFOUR_RESULT tenfour_error *tenfour_open(tenfour_client *client, const char *bucket, const char *key, const tenfour_open_options *options,
+                                           tenfour_handle **handle, tenfour_call *call);
+/* Opens any number of objects concurrently, with a result for each key. */
+TENFOUR_RESULT tenfour_error *tenfour_open_many(tenfour_client *client, const char *bucket, const char *const *keys, size_t count,
+                                                const tenfour_open_options *options, tenfour_batch **batch, tenfour_call *call);
+/* Opens all objects whose keys start with `prefix`, in key order, or fails as a whole. */
+TENFOUR_RESULT tenfour_error *tenfour_open_prefix(tenfour_client *client, const char *bucket, const char *prefix, const tenfour_open_options *options,
+                                                  tenfour_batch **batch, tenfour_call *call);
+/* Like pread: `*count` is less than `size` only at the end of the object. `count` may be NULL. */
+TENFOUR_RESULT tenfour_error *tenfour_handle_read(tenfour_handle *handle, uint64_t offset, void *data, size_t size, size_t *count, tenfour_call *call);
+/* Returns up to `size` bytes: without a copy if the mode is "mapped". The view stays valid until it is freed, even after the handle and client are. */
+TENFOUR_RESULT tenfour_error *tenfour_handle_view(tenfour_handle *handle, uint64_t offset, size_t size, tenfour_view **view, tenfour_call *call);
+void tenfour_view_free(tenfour_view *view);
+/* Loads the object for one-sided reads, or fails with the code "OneSidedUnavailable" and the reason. Reads then still work, by requests. */
+TENFOUR_RESULT tenfour_error *tenfour_handle_load(tenfour_handle *handle, tenfour_call *call);
+/* How reads are served now: "mapped", "rdma-read", "request", or "unpinned" (by conditional GETs). Not to be freed. */
+const char *tenfour_handle_mode(const tenfour_handle *handle);
+/* Valid until the handle is freed. A key may contain zero bytes; `length` may be NULL. */
+const char *tenfour_handle_key(const tenfour_handle *handle, size_t *length);
+/* The opened version's metadata, with an empty `transport`. Free it with tenfour_object_free. */
+tenfour_object *tenfour_handle_object(const tenfour_handle *handle);
+/* Waits until the gateway has released the version. Later reads fail with the code "NoSuchHandle". The handle must still be freed. */
+TENFOUR_RESULT tenfour_error *tenfour_handle_close(tenfour_handle *handle, tenfour_call *call);
+/* Closes the handle in the background, if it is still open, once its running calls have ended. */
+void tenfour_handle_free(tenfour_handle *handle);
+
 /* ---- Uploads in parts ----
  *
  * Parts are numbered from 1 to 10,000, and may be sent in any order and at once. All but the last have 5 MiB to 5 GiB. They take space until the

@@ -15,6 +15,7 @@
 
 #include "tenfour.h"
 
+#include <algorithm>
 #include <array>
 #include <chrono>
 #include <cstddef>
@@ -29,6 +30,7 @@
 #include <string>
 #include <string_view>
 #include <utility>
+#include <variant>
 #include <vector>
 
 namespace tenfour {
@@ -36,11 +38,11 @@ namespace tenfour {
 /* Why a call failed. */
 class Error : public std::runtime_error {
   public:
-    explicit Error(tenfour_error *error)
-        : std::runtime_error(error->text), kind(static_cast<tenfour_kind>(error->kind)), is_retryable(error->is_retryable),
-          outcome_unknown(error->outcome_unknown), needed(error->needed), code(error->code ? error->code : "") {
-        tenfour_error_free(error);
-    }
+    explicit Error(const tenfour_error &error)
+        : std::runtime_error(error.text), kind(static_cast<tenfour_kind>(error.kind)), is_retryable(error.is_retryable),
+          outcome_unknown(error.outcome_unknown), needed(error.needed), code(error.code ? error.code : "") {}
+    /* Frees `error`. */
+    explicit Error(tenfour_error *error) : Error(*error) { tenfour_error_free(error); }
 
     tenfour_kind kind;
     bool is_retryable;
@@ -125,6 +127,50 @@ struct ListOptions {
     bool versions = false;
 };
 
+struct OpenOptions {
+    std::string version_id{}; /* only for `open` */
+    bool one_sided = false;
+};
+
+struct GetItem {
+    std::string key;
+    std::uint64_t start = 0, length = 0, last = 0;
+};
+
+struct PutItem {
+    std::string key;
+    std::span<const std::byte> data;
+    PutOptions options{};
+};
+
+/* An item of a batch that was read. */
+struct ItemRead {
+    std::span<std::byte> data; /* a part of the batch's buffer */
+    Object object;
+};
+
+/* The value or the error of one item of a batch, like C++23's std::expected. */
+template <typename T> class Result {
+  public:
+    explicit Result(T value) : outcome_(std::move(value)) {}
+    explicit Result(Error error) : outcome_(std::move(error)) {}
+    bool has_value() const { return outcome_.index() == 0; }
+    explicit operator bool() const { return has_value(); }
+    /* Throws the item's error, if it has one. */
+    T &value() {
+        if (!has_value()) throw error();
+        return std::get<T>(outcome_);
+    }
+    const T &value() const {
+        if (!has_value()) throw error();
+        return std::get<T>(outcome_);
+    }
+    const Error &error() const { return std::get<Error>(outcome_); }
+
+  private:
+    std::variant<T, Error> outcome_;
+};
+
 /* An object, a version, a common prefix or a bucket. */
 struct Entry {
     std::string key;
@@ -140,11 +186,27 @@ inline std::chrono::sys_time<std::chrono::milliseconds> time(std::int64_t ms) {
     return std::chrono::sys_time<std::chrono::milliseconds>(std::chrono::milliseconds(ms));
 }
 
-inline Object object(tenfour_object *told) {
-    const Owned<tenfour_object, tenfour_object_free> owned(told);
-    Object object{told->size, told->start, told->count, time(told->modified_ms), string(told->etag), string(told->version_id), string(told->transport), {}};
-    for (const tenfour_header &header : std::span(told->headers, told->headers_count)) object.headers[header.name] = header.value;
+inline Object object(const tenfour_object &source) {
+    Object object{source.size, source.start, source.count, time(source.modified_ms), string(source.etag), string(source.version_id), string(source.transport), {}};
+    for (const tenfour_header &header : std::span(source.headers, source.headers_count)) object.headers[header.name] = header.value;
     return object;
+}
+inline Object object(tenfour_object *source) { return object(*Owned<tenfour_object, tenfour_object_free>(source)); }
+
+/* Converts the results of a batch, and frees it. */
+template <typename T, typename Convert> std::vector<Result<T>> results(tenfour_batch *batch, Convert convert) {
+    const Owned<tenfour_batch, tenfour_batch_free> owned(batch);
+    std::vector<Result<T>> results;
+    results.reserve(batch->count);
+    for (const tenfour_result *result : std::span(batch->results, batch->count)) {
+        if (result->error) results.emplace_back(Error(*result->error));
+        else results.emplace_back(convert(*result));
+    }
+    return results;
+}
+
+inline tenfour_open_options open_options(const OpenOptions &options) {
+    return {sizeof(tenfour_open_options), optional(options.version_id), options.one_sided};
 }
 
 inline std::vector<Entry> entries(const tenfour_listing &listing) {
@@ -212,6 +274,54 @@ class Upload {
     friend class Client;
     explicit Upload(tenfour_upload *upload) : upload_(upload) {}
     detail::Owned<tenfour_upload, tenfour_upload_free> upload_;
+};
+
+/* A read-only range of an open object. It may outlive its handle. */
+class View {
+  public:
+    std::span<const std::byte> bytes() const { return {static_cast<const std::byte *>(view_->data), view_->size}; }
+
+  private:
+    friend class Handle;
+    explicit View(tenfour_view *view) : view_(view) {}
+    detail::Owned<tenfour_view, tenfour_view_free> view_;
+};
+
+/* An open version of an object, for any number of threads. The destructor closes it in the background. */
+class Handle {
+  public:
+    std::string_view key() const {
+        std::size_t length = 0;
+        const char *key = tenfour_handle_key(handle_.get(), &length);
+        return {key, length};
+    }
+    const Object &object() const { return object_; }
+    std::uint64_t size() const { return object_.size; }
+    /* mapped, rdma-read, request or unpinned. */
+    std::string_view mode() const { return tenfour_handle_mode(handle_.get()); }
+
+    /* Like pread: returns less than the size of `into` only at the end of the object. */
+    std::size_t read(std::uint64_t offset, std::span<std::byte> into, std::stop_token stop = {}) const {
+        std::size_t count = 0;
+        detail::check(tenfour_handle_read(handle_.get(), offset, into.data(), into.size(), &count, detail::Stoppable(stop)));
+        return count;
+    }
+    /* Up to `size` bytes, without a copy if the object is mapped. */
+    View view(std::uint64_t offset = 0, std::size_t size = std::dynamic_extent, std::stop_token stop = {}) const {
+        tenfour_view *view = nullptr;
+        detail::check(tenfour_handle_view(handle_.get(), offset, size, &view, detail::Stoppable(stop)));
+        return View(view);
+    }
+    /* Loads the object for one-sided reads, or throws the reason why that is impossible. */
+    void load(std::stop_token stop = {}) { detail::check(tenfour_handle_load(handle_.get(), detail::Stoppable(stop))); }
+    /* Waits until the gateway has released the version. */
+    void close(std::stop_token stop = {}) { detail::check(tenfour_handle_close(handle_.get(), detail::Stoppable(stop))); }
+
+  private:
+    friend class Client;
+    explicit Handle(tenfour_handle *handle) : handle_(handle), object_(detail::object(tenfour_handle_object(handle))) {}
+    detail::Owned<tenfour_handle, tenfour_handle_free> handle_;
+    Object object_;
 };
 
 /* A client of one cluster, for any number of threads. */
@@ -307,6 +417,52 @@ class Client {
         return start([&](tenfour_call *call) {
             return tenfour_get_object(client_.get(), detail::text(bucket), detail::text(key), into.data(), into.size(), &get, nullptr, call);
         });
+    }
+
+    /* Reads up to 1,024 items into one buffer. */
+    std::vector<Result<ItemRead>> get_many(const std::string &bucket, const std::vector<GetItem> &items, std::span<std::byte> into, std::stop_token stop = {}) {
+        std::vector<tenfour_get_item> c_items;
+        for (const GetItem &item : items) c_items.push_back({detail::text(item.key), item.start, item.length, item.last});
+        tenfour_batch *batch = nullptr;
+        detail::check(
+            tenfour_get_many(client_.get(), detail::text(bucket), c_items.data(), c_items.size(), into.data(), into.size(), &batch, detail::Stoppable(stop)));
+        return detail::results<ItemRead>(
+            batch, [&](const tenfour_result &result) { return ItemRead{into.subspan(result.offset, result.object->count), detail::object(*result.object)}; });
+    }
+    /* Stores up to 1,024 objects, each with its own commit. */
+    [[nodiscard]] std::vector<Result<Object>> put_many(const std::string &bucket, const std::vector<PutItem> &items, std::stop_token stop = {}) {
+        std::vector<detail::Put> options;
+        options.reserve(items.size()); /* `c_items` points into it */
+        std::vector<tenfour_put_item> c_items;
+        for (const PutItem &item : items) c_items.push_back({detail::text(item.key), item.data.data(), item.data.size(), &options.emplace_back(item.options).c});
+        tenfour_batch *batch = nullptr;
+        detail::check(tenfour_put_many(client_.get(), detail::text(bucket), c_items.data(), c_items.size(), &batch, detail::Stoppable(stop)));
+        return detail::results<Object>(batch, [](const tenfour_result &result) { return detail::object(*result.object); });
+    }
+
+    Handle open(const std::string &bucket, const std::string &key, const OpenOptions &options = {}, std::stop_token stop = {}) {
+        const tenfour_open_options c_options = detail::open_options(options);
+        tenfour_handle *handle = nullptr;
+        detail::check(tenfour_open(client_.get(), detail::text(bucket), detail::text(key), &c_options, &handle, detail::Stoppable(stop)));
+        return Handle(handle);
+    }
+    std::vector<Result<Handle>> open_many(const std::string &bucket, const std::vector<std::string> &keys, const OpenOptions &options = {},
+                                          std::stop_token stop = {}) {
+        const tenfour_open_options c_options = detail::open_options(options);
+        std::vector<const char *> c_keys(keys.size());
+        std::ranges::transform(keys, c_keys.begin(), detail::text);
+        tenfour_batch *batch = nullptr;
+        detail::check(tenfour_open_many(client_.get(), detail::text(bucket), c_keys.data(), c_keys.size(), &c_options, &batch, detail::Stoppable(stop)));
+        return detail::results<Handle>(batch, [](const tenfour_result &result) { return Handle(result.handle); });
+    }
+    std::vector<Handle> open_prefix(const std::string &bucket, const std::string &prefix, const OpenOptions &options = {}, std::stop_token stop = {}) {
+        const tenfour_open_options c_options = detail::open_options(options);
+        tenfour_batch *batch = nullptr;
+        detail::check(tenfour_open_prefix(client_.get(), detail::text(bucket), detail::text(prefix), &c_options, &batch, detail::Stoppable(stop)));
+        const detail::Owned<tenfour_batch, tenfour_batch_free> owned(batch);
+        std::vector<Handle> handles;
+        for (const tenfour_result *result : std::span(batch->results, batch->count)) handles.push_back(Handle(result->handle));
+        return handles;
     }
 
     Object head(const std::string &bucket, const std::string &key, const GetOptions &options = {}, std::stop_token stop = {}) {

@@ -48,7 +48,7 @@ pub struct PreparedCall<C> {
     /// Performs the call, and writes the call's output parameters as its last step.
     pub future: C,
     /// The caller's memory, if the call uses any.
-    pub borrowed_memory: Option<BorrowedMemory>,
+    pub borrowed_memory: Vec<BorrowedMemory>,
     /// Whether the call modifies stored data. If it does, cancelling it leaves its outcome unknown.
     pub is_mutating: bool,
 }
@@ -58,7 +58,7 @@ impl<C> PreparedCall<C> {
     pub fn without_memory(future: C, is_mutating: bool) -> Self {
         Self {
             future,
-            borrowed_memory: None,
+            borrowed_memory: Vec::new(),
             is_mutating,
         }
     }
@@ -131,7 +131,7 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
             () = client.wait_closed() => Err(CallError::cancelled(is_mutating)),
         }
     };
-    if let Some(borrowed_memory) = borrowed_memory {
+    for borrowed_memory in borrowed_memory {
         if outcome.is_ok() {
             borrowed_memory.release_flag().set();
         }

@@ -136,7 +136,8 @@ fn error_kind_for_code(code: &str) -> ErrorKind {
         | "RequestTimeTooSkewed"
         | "AccountProblem"
         | "ExpiredToken" => ErrorKind::AccessDenied,
-        "PreconditionFailed" => ErrorKind::PreconditionFailed,
+        "PreconditionFailed" | "StaleHandle" => ErrorKind::PreconditionFailed,
+        "BufferTooSmall" => ErrorKind::BufferTooSmall,
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => {
             ErrorKind::Busy
         }

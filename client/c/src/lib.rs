@@ -10,9 +10,11 @@
 //! Invariants: a call returns or reports completion only when nothing can access the caller's
 //! memory any more (`memory`). Panics never unwind into C; they become errors.
 
+mod batches;
 mod call;
 mod client;
 mod error;
+mod handles;
 mod lists;
 mod memory;
 mod objects;

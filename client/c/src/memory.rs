@@ -29,6 +29,9 @@ use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+/// Minimum size of an unregistered buffer that is read into directly over verbs. For a smaller one,
+/// copying from a pool buffer is cheaper than registering the caller's memory.
+pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
 /// How often `tenfour_buffer_free` checks whether calls still use the buffer.
@@ -168,6 +171,15 @@ impl ReleaseFlag {
 }
 
 impl BorrowedMemory {
+    /// Makes the call wait for the memory's release even if it succeeds. A batch needs this, since
+    /// it succeeds even if some of its requests were abandoned.
+    pub fn without_early_release(self) -> Self {
+        Self {
+            is_registered: false,
+            ..self
+        }
+    }
+
     /// Returns the flag with which the call marks the memory as released.
     pub fn release_flag(&self) -> ReleaseFlag {
         self.release_flag.clone()

@@ -5,17 +5,13 @@
 use crate::call::{Call, PreparedCall, run_call};
 use crate::client::Client;
 use crate::error::CallError;
-use crate::memory::{ReadDestination, ReleaseFlag, WriteSource};
+use crate::memory::{ReadDestination, ReleaseFlag, WriteSource, ZERO_COPY_BYTES_MIN};
 use crate::options::{CDeleteOptions, CGetOptions, CPutOptions, ObjectName};
 use crate::raw::{CStrPtr, DataPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
 use crate::views::{ErrorView, ObjectView, object_view, stored_object_view};
 use std::ffi::c_char;
 use std::sync::Arc;
 use tenfour_client::native::{Buffer, Error, GetOptions, Got};
-
-/// Minimum size of an unregistered buffer that is read into directly over verbs. For a smaller one,
-/// copying from a pool buffer is cheaper than registering the caller's memory.
-const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 
 /// Reads an object into the start of `destination`. Sets `release_flag` once the memory is no
 /// longer in use.
@@ -158,7 +154,7 @@ extern "C" fn tenfour_get_object(
         };
         Ok(PreparedCall {
             future,
-            borrowed_memory: Some(borrowed_memory),
+            borrowed_memory: vec![borrowed_memory],
             is_mutating: false,
         })
     })
@@ -203,7 +199,7 @@ extern "C" fn tenfour_put_object(
         };
         Ok(PreparedCall {
             future,
-            borrowed_memory: Some(borrowed_memory),
+            borrowed_memory: vec![borrowed_memory],
             is_mutating: true,
         })
     })

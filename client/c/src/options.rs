@@ -9,7 +9,7 @@ use crate::raw::{ArrayPtr, CStrPtr, OptionsStruct};
 use std::time::Duration;
 use tenfour_client::native::{
     ClientConfig, Conditions, CustomerKey, ETag, Endpoint, From, GetOptions, Headers, ListOptions,
-    Precondition, PutOptions, Range, Tag, parse_etag,
+    OpenOptions, Precondition, PutOptions, Range, Tag, parse_etag,
 };
 use tenfour_types::native::VersionSelector;
 
@@ -106,6 +106,18 @@ pub struct CListOptions {
 
 // SAFETY: as above.
 unsafe impl OptionsStruct for CListOptions {}
+
+/// Mirrors `tenfour_open_options` in `tenfour.h`.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct COpenOptions {
+    struct_size: usize,
+    version_id: CStrPtr,
+    one_sided: u8,
+}
+
+// SAFETY: as above.
+unsafe impl OptionsStruct for COpenOptions {}
 
 fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -265,6 +277,42 @@ impl ObjectName {
     }
 }
 
+/// Converts the range fields of `tenfour_get_options` and `tenfour_get_item`.
+pub fn parse_range(start: u64, length: u64, last: u64) -> Result<Range, CallError> {
+    Ok(match (start, length, last) {
+        (0, 0, 0) => Range::All,
+        (0, 0, suffix_bytes) => Range::Last(suffix_bytes),
+        (start, length, 0) => {
+            let end = (length > 0).then(|| start.checked_add(length));
+            let invalid_range = || {
+                CallError::invalid_argument(format!(
+                    "invalid range: start {start} plus length {length} overflows"
+                ))
+            };
+            Range::From(
+                start,
+                end.map(|end| end.ok_or_else(invalid_range)).transpose()?,
+            )
+        }
+        _ => {
+            return Err(CallError::invalid_argument(
+                "the option `last` cannot be combined with `start` or `length`".to_owned(),
+            ));
+        }
+    })
+}
+
+impl COpenOptions {
+    /// Converts to the SDK's options.
+    pub fn to_sdk_options(self) -> Result<OpenOptions, CallError> {
+        Ok(OpenOptions {
+            version: self.version_id.to_optional_string("version_id")?,
+            one_sided: self.one_sided != 0,
+            ..OpenOptions::default()
+        })
+    }
+}
+
 impl CGetOptions {
     /// Returns the requested object and version.
     pub fn object_name(
@@ -277,27 +325,7 @@ impl CGetOptions {
 
     /// Converts to the SDK's options.
     pub fn to_sdk_options(self) -> Result<GetOptions, CallError> {
-        let range = match (self.start, self.length, self.last) {
-            (0, 0, 0) => Range::All,
-            (0, 0, suffix_bytes) => Range::Last(suffix_bytes),
-            (start, length, 0) => {
-                let end = (length > 0).then(|| start.checked_add(length));
-                let invalid_range = || {
-                    CallError::invalid_argument(format!(
-                        "invalid range: start {start} plus length {length} overflows"
-                    ))
-                };
-                Range::From(
-                    start,
-                    end.map(|end| end.ok_or_else(invalid_range)).transpose()?,
-                )
-            }
-            _ => {
-                return Err(CallError::invalid_argument(
-                    "the option `last` cannot be combined with `start` or `length`".to_owned(),
-                ));
-            }
-        };
+        let range = parse_range(self.start, self.length, self.last)?;
         let if_match = parse_etag_condition(self.if_match, "if_match")?;
         let if_none_match = parse_etag_condition(self.if_none_match, "if_none_match")?;
         let conditions = Conditions {

@@ -163,6 +163,11 @@ impl<T> Handle<T> {
         Self(Arc::into_raw(Arc::new(value)))
     }
 
+    /// Returns the pointer that C holds.
+    pub fn into_raw(self) -> *const c_void {
+        self.0.cast()
+    }
+
     /// Returns a new reference to the value; `None` if the handle is NULL.
     pub fn clone_arc(&self) -> Option<Arc<T>> {
         if self.0.is_null() {

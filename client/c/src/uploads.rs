@@ -127,7 +127,7 @@ extern "C" fn tenfour_upload_part(
             };
             Ok(PreparedCall {
                 future,
-                borrowed_memory: Some(borrowed_memory),
+                borrowed_memory: vec![borrowed_memory],
                 is_mutating: true,
             })
         },

@@ -1,11 +1,11 @@
-//! The structures returned to C: errors, object information and listings.
+//! The structures returned to C: errors, object information, listings and results of batches.
 //!
 //! Invariant: a structure's allocation (`raw::ViewPtr`) also owns everything that the structure
 //! points to. That data is kept in vectors that are never modified, so the pointers stay valid.
 
 use crate::error::CallError;
-use crate::raw::{View, ViewPtr};
-use std::ffi::{c_char, c_int};
+use crate::raw::{Handle, View, ViewPtr};
+use std::ffi::{c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tenfour_client::native::{Bucket, Entry, ObjectInfo, VersionEntry};
 
@@ -282,6 +282,68 @@ pub fn listing_view(items: &[impl ToEntry], next_token: Option<&str>) -> ViewPtr
     ViewPtr::new(view, (strings, entries, pointers))
 }
 
+/// Mirrors `tenfour_result` in `tenfour.h`. Owns its error and object, but not its handle.
+#[repr(C)]
+pub struct ResultView {
+    error: ViewPtr<ErrorView>,
+    object: ViewPtr<ObjectView>,
+    offset: usize,
+    handle: *const c_void,
+}
+
+impl ResultView {
+    /// Builds the result of an item whose data, if it has any, is at `offset` in the buffer.
+    pub fn success(object: ViewPtr<ObjectView>, offset: usize) -> Self {
+        Self {
+            error: ViewPtr::NULL,
+            object,
+            offset,
+            handle: std::ptr::null(),
+        }
+    }
+
+    /// Builds the result of an item that failed.
+    pub fn failure(error: &CallError) -> Self {
+        let mut result = Self::success(ViewPtr::NULL, 0);
+        result.error = error_view(error);
+        result
+    }
+
+    /// Adds a handle, which the C caller frees.
+    pub fn with_handle<T>(mut self, handle: Handle<T>) -> Self {
+        self.handle = handle.into_raw();
+        self
+    }
+}
+
+impl Drop for ResultView {
+    fn drop(&mut self) {
+        std::mem::replace(&mut self.error, ViewPtr::NULL).free();
+        std::mem::replace(&mut self.object, ViewPtr::NULL).free();
+    }
+}
+
+/// Mirrors `tenfour_batch` in `tenfour.h`.
+#[repr(C)]
+pub struct BatchView {
+    results: *const *const ResultView,
+    count: usize,
+}
+
+impl View for BatchView {
+    type Owner = (Vec<ResultView>, Vec<*const ResultView>);
+}
+
+/// Builds the list of a batch's results.
+pub fn batch_view(results: Vec<ResultView>) -> ViewPtr<BatchView> {
+    let pointers: Vec<*const ResultView> = results.iter().map(std::ptr::from_ref).collect();
+    let view = BatchView {
+        results: first_or_null(&pointers),
+        count: pointers.len(),
+    };
+    ViewPtr::new(view, (results, pointers))
+}
+
 fn to_c_millis(unix_ms: u64) -> i64 {
     i64::try_from(unix_ms).unwrap_or(i64::MAX)
 }
@@ -290,7 +352,7 @@ fn to_c_millis(unix_ms: u64) -> i64 {
 mod freed {
     #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
-    use super::{ErrorView, ListingView, ObjectView, ViewPtr, catch_panic_or};
+    use super::{BatchView, ErrorView, ListingView, ObjectView, ViewPtr, catch_panic_or};
 
     #[unsafe(no_mangle)]
     extern "C" fn tenfour_error_free(error: ViewPtr<ErrorView>) {
@@ -300,6 +362,11 @@ mod freed {
     #[unsafe(no_mangle)]
     extern "C" fn tenfour_object_free(object: ViewPtr<ObjectView>) {
         catch_panic_or((), || object.free());
+    }
+
+    #[unsafe(no_mangle)]
+    extern "C" fn tenfour_batch_free(batch: ViewPtr<BatchView>) {
+        catch_panic_or((), || batch.free());
     }
 
     #[unsafe(no_mangle)]

@@ -1,0 +1,300 @@
+//! C functions for open objects: opening them, reading through their handles, and views.
+#![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
+
+use crate::call::{Call, PreparedCall, run_call};
+use crate::client::Client;
+use crate::error::CallError;
+use crate::memory::{ReadDestination, ZERO_COPY_BYTES_MIN};
+use crate::options::COpenOptions;
+use crate::raw::{ArrayPtr, CStrPtr, DataPtr, Handle, OptionsPtr, OutPtr, View, ViewPtr};
+use crate::views::{
+    BatchView, ErrorView, ObjectView, ResultView, batch_view, catch_panic_or, object_view,
+};
+use std::ffi::c_char;
+use std::sync::Arc;
+use tenfour_client::native::{Error, ObjectHandle, OpenOptions, ReadMode};
+
+/// An open object (`tenfour_handle` in C).
+struct OpenObject {
+    client: Arc<Client>,
+    handle: ObjectHandle,
+    /// The key, followed by a NUL.
+    c_key: String,
+}
+
+/// Mirrors `tenfour_view` in `tenfour.h`.
+#[repr(C)]
+struct DataView {
+    data: *const u8,
+    size: usize,
+}
+
+impl View for DataView {
+    type Owner = Box<dyn AsRef<[u8]> + Send>;
+}
+
+fn new_handle(client: &Arc<Client>, handle: ObjectHandle) -> Handle<OpenObject> {
+    Handle::new(OpenObject {
+        client: client.clone(),
+        c_key: format!("{}\0", handle.key()),
+        handle,
+    })
+}
+
+fn describe(handle: &ObjectHandle) -> ViewPtr<ObjectView> {
+    object_view(handle.object(), (0, handle.size()), "")
+}
+
+fn opened_view(
+    client: &Arc<Client>,
+    results: impl IntoIterator<Item = Result<ObjectHandle, Error>>,
+) -> ViewPtr<BatchView> {
+    let to_view = |result: Result<ObjectHandle, Error>| match result {
+        Ok(handle) => {
+            ResultView::success(describe(&handle), 0).with_handle(new_handle(client, handle))
+        }
+        Err(error) => ResultView::failure(&error.into()),
+    };
+    batch_view(results.into_iter().map(to_view).collect())
+}
+
+fn options_for_many(options: OptionsPtr<COpenOptions>) -> Result<OpenOptions, CallError> {
+    let options = options.read()?.to_sdk_options()?;
+    if options.version.is_some() {
+        let message = "a version id belongs to one object: pass it to tenfour_open, or omit it";
+        return Err(CallError::invalid_argument(message.to_owned()));
+    }
+    Ok(options)
+}
+
+/// Like `run_call`, for a call on a handle.
+fn run_handle_call<C: Future<Output = Result<(), CallError>> + Send + 'static>(
+    handle: &Handle<OpenObject>,
+    call: &Handle<Call>,
+    prepare: impl FnOnce(&Arc<Client>, ObjectHandle) -> Result<PreparedCall<C>, CallError>,
+) -> ViewPtr<ErrorView> {
+    let object = handle.required("handle");
+    let client = object.clone().map(|object| object.client.clone());
+    run_call(client, call, |client| {
+        prepare(client, object?.handle.clone())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_open(
+    client: Handle<Client>,
+    bucket: CStrPtr,
+    key: CStrPtr,
+    options: OptionsPtr<COpenOptions>,
+    handle: OutPtr<Handle<OpenObject>>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
+    run_call(client.required("client"), &call, |client| {
+        let bucket = bucket.to_required_string("bucket")?;
+        let key = key.to_required_string("key")?;
+        let options = options.read()?.to_sdk_options()?;
+        let (handle, client) = (handle.require_non_null("handle")?, client.clone());
+        let future = async move {
+            let opened = client.sdk.open(&bucket, &key, &options).await?;
+            handle.set(|| new_handle(&client, opened));
+            Ok(())
+        };
+        Ok(PreparedCall::without_memory(future, false))
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_open_many(
+    client: Handle<Client>,
+    bucket: CStrPtr,
+    keys: ArrayPtr<CStrPtr>,
+    count: usize,
+    options: OptionsPtr<COpenOptions>,
+    batch: OutPtr<ViewPtr<BatchView>>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
+    run_call(client.required("client"), &call, |client| {
+        let bucket = bucket.to_required_string("bucket")?;
+        let keys = keys.to_vec(count, "keys")?.into_iter();
+        let keys: Vec<String> = keys
+            .map(|key| key.to_required_string("key"))
+            .collect::<Result<_, _>>()?;
+        let options = options_for_many(options)?;
+        let (batch, client) = (batch.require_non_null("batch")?, client.clone());
+        let future = async move {
+            let results = client.sdk.open_many(&bucket, &keys, &options).await;
+            batch.set(|| opened_view(&client, results));
+            Ok(())
+        };
+        Ok(PreparedCall::without_memory(future, false))
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_open_prefix(
+    client: Handle<Client>,
+    bucket: CStrPtr,
+    prefix: CStrPtr,
+    options: OptionsPtr<COpenOptions>,
+    batch: OutPtr<ViewPtr<BatchView>>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
+    run_call(client.required("client"), &call, |client| {
+        let bucket = bucket.to_required_string("bucket")?;
+        let prefix = prefix.to_optional_string("prefix")?.unwrap_or_default();
+        let options = options_for_many(options)?;
+        let (batch, client) = (batch.require_non_null("batch")?, client.clone());
+        let future = async move {
+            let handles = client.sdk.open_prefix(&bucket, &prefix, &options).await?;
+            batch.set(|| opened_view(&client, handles.into_iter().map(Ok)));
+            Ok(())
+        };
+        Ok(PreparedCall::without_memory(future, false))
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_read(
+    handle: Handle<OpenObject>,
+    offset: u64,
+    data: DataPtr,
+    size: usize,
+    count: OutPtr<usize>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
+    run_handle_call(&handle, &call, |client, handle| {
+        let (destination, memory) = client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
+        let is_staged = size < ZERO_COPY_BYTES_MIN && !memory.is_registered();
+        let future = async move {
+            let length = match destination {
+                ReadDestination::Host(mut buffer) if is_staged => {
+                    handle.read_at(offset, &mut buffer).await?
+                }
+                ReadDestination::Host(buffer) => handle.read_into(offset, buffer).await.1?,
+                ReadDestination::Device(region) => handle.read_to_device(offset, &region).await?,
+            };
+            count.set(|| length);
+            Ok(())
+        };
+        Ok(PreparedCall {
+            future,
+            borrowed_memory: vec![memory],
+            is_mutating: false,
+        })
+    })
+}
+
+async fn read_copy(handle: &ObjectHandle, offset: u64, size: usize) -> Result<Vec<u8>, CallError> {
+    let mut data = Vec::new();
+    data.try_reserve_exact(size).map_err(|_| {
+        CallError::invalid_argument(format!(
+            "failed to allocate {size} bytes for a view: request a shorter range"
+        ))
+    })?;
+    data.resize(size, 0);
+    handle.read_at(offset, &mut data).await?;
+    Ok(data)
+}
+
+fn data_view(owner: Box<dyn AsRef<[u8]> + Send>) -> ViewPtr<DataView> {
+    let bytes: &[u8] = (*owner).as_ref();
+    let size = bytes.len();
+    let data = bytes.first().map_or(std::ptr::null(), |_| bytes.as_ptr());
+    ViewPtr::new(DataView { data, size }, owner)
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_view(
+    handle: Handle<OpenObject>,
+    offset: u64,
+    size: usize,
+    view: OutPtr<ViewPtr<DataView>>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
+    run_handle_call(&handle, &call, |_, handle| {
+        let view = view.require_non_null("view")?;
+        let length = handle.size().saturating_sub(offset).min(size as u64);
+        let future = async move {
+            let data: Box<dyn AsRef<[u8]> + Send> = match handle.try_view(offset..offset + length) {
+                Some(mapped) => Box::new(mapped),
+                None => Box::new(read_copy(&handle, offset, length as usize).await?),
+            };
+            view.set(|| data_view(data));
+            Ok(())
+        };
+        Ok(PreparedCall::without_memory(future, false))
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_view_free(view: ViewPtr<DataView>) {
+    catch_panic_or((), || view.free());
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_load(
+    handle: Handle<OpenObject>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
+    run_handle_call(&handle, &call, |_, handle| {
+        let future = async move { Ok(handle.load().await?) };
+        Ok(PreparedCall::without_memory(future, false))
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_close(
+    handle: Handle<OpenObject>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
+    run_handle_call(&handle, &call, |_, handle| {
+        let future = async move {
+            handle.close().await;
+            Ok(())
+        };
+        Ok(PreparedCall::without_memory(future, false))
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_key(
+    handle: Handle<OpenObject>,
+    length: OutPtr<usize>,
+) -> *const c_char {
+    handle.clone_arc().map_or(std::ptr::null(), |object| {
+        length.set(|| object.handle.key().len());
+        object.c_key.as_ptr().cast()
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_object(handle: Handle<OpenObject>) -> ViewPtr<ObjectView> {
+    let object = handle.clone_arc();
+    object.map_or(ViewPtr::NULL, |object| describe(&object.handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_mode(handle: Handle<OpenObject>) -> *const c_char {
+    catch_panic_or(std::ptr::null(), || {
+        let object = handle.clone_arc();
+        match object.map(|object| object.handle.mode()) {
+            Some(ReadMode::Mapped) => c"mapped".as_ptr(),
+            Some(ReadMode::RdmaRead) => c"rdma-read".as_ptr(),
+            Some(ReadMode::Request) => c"request".as_ptr(),
+            Some(ReadMode::Unpinned) => c"unpinned".as_ptr(),
+            None => std::ptr::null(),
+        }
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn tenfour_handle_free(handle: Handle<OpenObject>) {
+    catch_panic_or((), || {
+        if let Some(object) = handle.take()
+            && object.client.memory.is_inherited()
+        {
+            // This is a forked child, which must not close the parent's handle.
+            std::mem::forget(object);
+        }
+    });
+}
