@@ -124,23 +124,33 @@ func reading(method, bucket, key string, options *GetOptions) (*request, error) 
 
 // GetObject reads an object, or a range of it, to the beginning of a slice; Count of what it returns says how many bytes.
 func (client *Client) GetObject(ctx context.Context, bucket, key string, into []byte, options *GetOptions) (*Object, error) {
+	return client.get(ctx, bucket, key, options, len(into), func(count int64) ([]byte, error) {
+		if count > int64(len(into)) {
+			text := "the read needs " + strconv.FormatInt(count, 10) + " bytes, but the buffer has " + strconv.Itoa(len(into)) +
+				": pass a larger buffer, or request a range"
+			return nil, &Error{Kind: BufferTooSmall, Text: text, Needed: count}
+		}
+		return into[:count], nil
+	})
+}
+
+// get reads at most maxBytes into the memory that claim returns for the response's length.
+func (client *Client) get(ctx context.Context, bucket, key string, options *GetOptions, maxBytes int, claim func(count int64) ([]byte, error)) (*Object, error) {
 	request, err := reading("GET", bucket, key, options)
 	if err != nil {
 		return nil, err
 	}
-	request.bytes = len(into)
+	request.bytes = maxBytes
 	var object *Object
 	err = client.do(ctx, request, func(response *http.Response) error {
 		object = objectOf(response)
 		if object.Count < 0 {
 			return &Error{Kind: Protocol, Text: "the response has no Content-Length: a proxy may have modified it"}
 		}
-		if object.Count > int64(len(into)) {
-			text := "the read needs " + strconv.FormatInt(object.Count, 10) + " bytes, but the buffer has " + strconv.Itoa(len(into)) +
-				": pass a larger buffer, or request a range"
-			return &Error{Kind: BufferTooSmall, Text: text, Needed: object.Count}
+		data, err := claim(object.Count)
+		if err != nil {
+			return err
 		}
-		data := into[:object.Count]
 		if _, err := io.ReadFull(response.Body, data); err != nil {
 			return broken(err)
 		}

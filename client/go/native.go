@@ -116,6 +116,10 @@ func failed(ctx context.Context, told *C.tenfour_error) error {
 		return nil
 	}
 	defer C.tenfour_error_free(told)
+	return toError(ctx, told)
+}
+
+func toError(ctx context.Context, told *C.tenfour_error) error {
 	failure := &Error{
 		Kind:           Kind(told.kind),
 		Text:           C.GoString(told.text),
@@ -286,6 +290,10 @@ func start(data []byte) []byte {
 
 func shown(told *C.tenfour_object) *Object {
 	defer C.tenfour_object_free(told)
+	return toObject(told)
+}
+
+func toObject(told *C.tenfour_object) *Object {
 	object := &Object{
 		Size:      int64(told.size),
 		Start:     int64(told.start),

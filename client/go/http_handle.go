@@ -1,0 +1,60 @@
+//go:build !cgo || tenfour_http
+
+package tenfour
+
+import (
+	"context"
+	"errors"
+	"strconv"
+)
+
+// handleSource names the object for conditional GETs. Over HTTP, nothing keeps the version readable.
+type handleSource struct{ bucket, versionID string }
+
+func (client *Client) open(ctx context.Context, bucket, key string, options *OpenOptions) (*Handle, error) {
+	object, err := client.HeadObject(ctx, bucket, key, &GetOptions{VersionID: options.VersionID})
+	if err != nil {
+		return nil, err
+	}
+	return &Handle{Key: key, Object: object, client: client, source: handleSource{bucket, options.VersionID}}, nil
+}
+
+func (handle *Handle) read(ctx context.Context, into []byte, offset int64) error {
+	if len(into) == 0 {
+		return nil
+	}
+	readVersion := func(versionID string) (isGone bool, err error) {
+		options := &GetOptions{Start: offset, Length: int64(len(into)), IfMatch: handle.Object.ETag, VersionID: versionID}
+		object, err := handle.client.GetObject(ctx, handle.source.bucket, handle.Key, into, options)
+		if err == nil && (object.Start != offset || object.Count != options.Length) {
+			return false, &Error{Kind: Protocol, Text: "the response has a different range than was requested: a proxy may have modified it"}
+		}
+		return errors.Is(err, PreconditionFailed) || errors.Is(err, NotFound), err
+	}
+	// Name the version only if necessary, since that needs s3:GetObjectVersion.
+	isGone, err := readVersion(handle.source.versionID)
+	if isGone && handle.source.versionID != handle.Object.VersionID {
+		isGone, err = readVersion(handle.Object.VersionID)
+	}
+	if isGone {
+		text := "StaleHandle: the opened version of " + strconv.Quote(handle.Key) + " was overwritten or deleted: open the object again"
+		return &Error{Kind: PreconditionFailed, Code: "StaleHandle", Text: text}
+	}
+	return err
+}
+
+func (handle *Handle) view(ctx context.Context, offset, length int64) (*View, error) {
+	data := make([]byte, length)
+	if err := handle.read(ctx, data, offset); err != nil {
+		return nil, err
+	}
+	return &View{Bytes: data}, nil
+}
+
+func (handle *Handle) load(context.Context) error {
+	return &Error{Kind: InvalidRequest, Code: "OneSidedUnavailable", Text: "OneSidedUnavailable: one-sided reads need shm or verbs: build with cgo and libtenfour"}
+}
+
+func (handle *Handle) mode() string { return "unpinned" }
+
+func (handle *Handle) release() {}

@@ -1,0 +1,63 @@
+//go:build cgo && !tenfour_http
+
+package tenfour
+
+// #include <tenfour.h>
+import "C"
+
+import (
+	"context"
+	"unsafe"
+)
+
+type handleSource = *C.tenfour_handle
+
+func (client *Client) open(ctx context.Context, bucket, key string, options *OpenOptions) (*Handle, error) {
+	var args arguments
+	defer args.free()
+	cBucket, cKey := args.name(bucket), args.name(key)
+	cOptions := C.tenfour_open_options{struct_size: C.sizeof_tenfour_open_options, version_id: args.text(options.VersionID), one_sided: C.bool(options.OneSided)}
+	var source *C.tenfour_handle
+	err := client.do(ctx, &args, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_open(client.c, cBucket, cKey, &cOptions, &source, call)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &Handle{Key: key, Object: shown(C.tenfour_handle_object(source)), client: client, source: source}, nil
+}
+
+func (handle *Handle) read(ctx context.Context, into []byte, offset int64) error {
+	data := start(into)
+	return handle.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_handle_read(handle.source, C.uint64_t(offset), unsafe.Pointer(&data[0]), C.size_t(len(into)), nil, call)
+	})
+}
+
+func (handle *Handle) view(ctx context.Context, offset, length int64) (*View, error) {
+	var view *C.tenfour_view
+	err := handle.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_handle_view(handle.source, C.uint64_t(offset), C.size_t(length), &view, call)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &View{Bytes: unsafe.Slice((*byte)(view.data), int(view.size)), free: func() { C.tenfour_view_free(view) }}, nil
+}
+
+func (handle *Handle) load(ctx context.Context) error {
+	return handle.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_handle_load(handle.source, call)
+	})
+}
+
+func (handle *Handle) mode() string { return C.GoString(C.tenfour_handle_mode(handle.source)) }
+
+func (handle *Handle) release() {
+	// This fails only if the client is closed, which has already released the version.
+	_ = handle.client.do(context.Background(), &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_handle_close(handle.source, call)
+	})
+	C.tenfour_handle_free(handle.source)
+	handle.source = nil
+}
