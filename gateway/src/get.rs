@@ -143,7 +143,8 @@ impl Gateway {
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
         let has_versions = authorization.bucket.has_versions();
         // An unversioned bucket has only the null version.
-        let view = view.filter(|_| has_versions || matches!(version, None | Some(VersionRef::Null)));
+        let view =
+            view.filter(|_| has_versions || matches!(version, None | Some(VersionRef::Null)));
         let not_found_error = if version.is_some() {
             ReadError::NoSuchVersion
         } else {

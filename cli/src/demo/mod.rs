@@ -1,6 +1,7 @@
 //! `tenfour demo`: stores objects, kills four nodes and reads everything back, checking each step.
 
 pub mod compare;
+mod native_reads;
 mod steps;
 
 use anyhow::{Result, bail};

@@ -1,7 +1,7 @@
 //! The steps of the demo. Each step adds a line to the table of results.
 
 use super::compare::{Content, ObjectList, StoredObject};
-use super::{DataSize, DemoArguments};
+use super::{DataSize, DemoArguments, native_reads};
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use rand::rngs::StdRng;
@@ -88,10 +88,11 @@ struct Demo<'a> {
 impl<'a> Demo<'a> {
     async fn start(arguments: &DemoArguments, seed: u64, dir: &'a Path) -> Result<Self> {
         let started_at = Instant::now();
+        let addresses = free_addresses(2, &[])?;
         let options = ClusterOptions {
-            s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
+            s3_address: *addresses.first().context("no free port")?,
             console: ConsoleListen::Disabled,
-            rdma_address: None,
+            rdma_address: addresses.get(1).copied(),
             direct_reads: false,
             tls: None,
             node_count: None,
@@ -193,6 +194,7 @@ impl<'a> Demo<'a> {
             &objects_written_during_outage,
         )
         .await?;
+        self.read_natively(&objects_written_during_outage).await?;
 
         for node_index in killed_node_indexes {
             if let Some(node) = self.cluster.nodes.get(node_index) {
@@ -411,6 +413,18 @@ impl<'a> Demo<'a> {
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
         self.record(label, output.status.success(), detail);
+        Ok(())
+    }
+
+    async fn read_natively(&mut self, objects: &[StoredObject]) -> Result<()> {
+        let gateways = self.cluster.layout.gateway_rdma_endpoints()?;
+        let gateway = gateways.first().context("the gateway has no socket")?;
+        let detail = native_reads::run(&gateway.socket, &self.object_list, objects).await?;
+        self.record(
+            "a batch and one-sided reads with 4 nodes dead",
+            true,
+            detail,
+        );
         Ok(())
     }
 

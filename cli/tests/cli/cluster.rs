@@ -33,7 +33,9 @@ fn small_demo_passes() {
         String::from_utf8_lossy(&output.stderr)
     );
     assert!(
-        output_text.contains("4 of 14 nodes killed") && !output_text.contains('✘'),
+        output_text.contains("4 of 14 nodes killed")
+            && output_text.contains("✔ a batch and one-sided reads")
+            && !output_text.contains('✘'),
         "{output_text}"
     );
 }

@@ -1,0 +1,89 @@
+//! The demo's use of the native protocol: a batch of small objects, and one-sided reads of an open
+//! object.
+
+use super::compare::{Content, ObjectList, StoredObject};
+use anyhow::{Context, Result, ensure};
+use std::path::Path;
+use std::time::Instant;
+use tenfour_client::Pattern;
+use tenfour_client::native::{Client, ClientConfig, GetItem, OpenOptions};
+
+const RANGE_BYTES: usize = 4096;
+const RANGE_COUNT: u64 = 1000;
+
+/// Reads generated objects over the gateway's shared-memory socket: ranges of the first through a
+/// handle, and the others as one batch. Verifies the data, and returns a summary.
+pub(super) async fn run(
+    socket: &Path,
+    object_list: &ObjectList,
+    objects: &[StoredObject],
+) -> Result<String> {
+    let mut config = ClientConfig::new(&object_list.access_key, &object_list.secret_key);
+    config.endpoints = vec![format!("shm:{}", socket.display()).parse()?];
+    config.region.clone_from(&object_list.region);
+    let client = Client::connect(config).await?;
+    let (large_object, small_objects) = objects.split_first().context("no objects to read")?;
+    let batch_summary = read_batch(&client, &object_list.bucket, small_objects).await?;
+    let range_summary = read_ranges(&client, &object_list.bucket, large_object).await?;
+    client.disconnect().await;
+    Ok(format!("{batch_summary}; {range_summary}"))
+}
+
+fn pattern_of(object: &StoredObject) -> Result<Pattern> {
+    match object.content {
+        Content::Pattern { seed, len } => Ok(Pattern::new(seed, len)),
+        Content::File(_) => anyhow::bail!("{:?} is not a generated object", object.key),
+    }
+}
+
+async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> Result<String> {
+    let patterns: Vec<Pattern> = objects.iter().map(pattern_of).collect::<Result<_>>()?;
+    let items: Vec<GetItem> = objects
+        .iter()
+        .map(|object| GetItem::new(object.key.as_str()))
+        .collect();
+    let total_bytes: u64 = patterns.iter().map(Pattern::len).sum();
+    let buffer = client.buffer(total_bytes as usize).await?;
+    let started_at = Instant::now();
+    let (buffer, batch) = client.get_many(bucket, &items, buffer).await;
+    let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
+    let (batch, buffer) = (batch?, buffer.context("the batch's buffer was lost")?);
+    for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
+        let read = result.with_context(|| format!("object {:?}", item.key))?;
+        ensure!(
+            read.bytes as u64 == pattern.len() && pattern.matches(0, &buffer[read.span()]),
+            "object {:?} differs from what was stored",
+            item.key
+        );
+    }
+    Ok(format!(
+        "{} objects in one call, {elapsed_ms:.1} ms",
+        items.len()
+    ))
+}
+
+async fn read_ranges(client: &Client, bucket: &str, object: &StoredObject) -> Result<String> {
+    let pattern = pattern_of(object)?;
+    let options = OpenOptions::default();
+    let handle = client.open(bucket, &object.key, &options).await?;
+    handle.load().await?;
+    let (mut range, mut durations) = (vec![0; RANGE_BYTES], Vec::new());
+    for index in 0..RANGE_COUNT {
+        let offset =
+            index * (handle.size() / RANGE_BYTES as u64) / RANGE_COUNT * RANGE_BYTES as u64;
+        let started_at = Instant::now();
+        let length = handle.read_at(offset, &mut range).await?;
+        durations.push(started_at.elapsed());
+        ensure!(
+            length == RANGE_BYTES && pattern.matches(offset, &range),
+            "object {:?} differs from what was stored at offset {offset}",
+            object.key
+        );
+    }
+    handle.close().await;
+    durations.sort_unstable();
+    let median_us = durations[durations.len() / 2].as_secs_f64() * 1e6;
+    Ok(format!(
+        "4 KiB from shared memory in {median_us:.1} µs (median)"
+    ))
+}
