@@ -5,6 +5,7 @@ usage: replication.py TENFOUR DIRECTORY two-clusters
 """
 
 import contextlib
+import http.client
 import json
 import os
 import random
@@ -144,6 +145,17 @@ class Cluster:
         result = self.attempt("admin replication status --json")
         return next((entry for entry in json.loads(result.stdout)["buckets"] if entry["bucket"] == BUCKET), {}) if result.returncode == 0 else {}
 
+    def metric(self, name: str) -> float:
+        with subprocess.Popen([tenfour, "exporter", "--listen", "127.0.0.1:0", "--data", self.data], stdout=subprocess.PIPE, text=True) as exporter:
+            try:
+                assert exporter.stdout
+                connection = http.client.HTTPConnection(exporter.stdout.readline().split("/")[2], timeout=TIMEOUT_S)
+                connection.request("GET", "/metrics")
+                page = connection.getresponse().read().decode()
+            finally:
+                exporter.kill()
+        return float(page.split(f'{name}{{bucket="{BUCKET}"}} ')[1].split()[0])
+
     def drain(self) -> None:
         wait_for("the queue to drain", lambda: (queue := self.queue()) and queue["pending_versions"] == 0 and not queue["scanning"])
 
@@ -262,6 +274,8 @@ def survive_faults(source: Cluster, link: Link, victims: list[tuple[Cluster, str
         assert status_of(source.s3, "while-cut") == "PENDING"
         report = source.attempt("status")
         assert "Replication is failing" in report.stdout and f"replication of {BUCKET}:" in report.stdout, report
+        assert source.metric("tenfour_replication_oldest_pending_seconds") >= 2
+        source.json("admin split-group 1")
         link.is_cut = False
         for cluster, name in victims:
             time.sleep(1)
@@ -334,7 +348,7 @@ def two_clusters(stack: contextlib.ExitStack) -> None:
 
     sse_c_version = put(east.s3, "sse-c", **CUSTOMER_KEY)
     east.drain()
-    assert status_of(east.s3, "sse-c", **CUSTOMER_KEY) == "FAILED" and east.queue()["failed_versions"] == 1
+    assert status_of(east.s3, "sse-c", **CUSTOMER_KEY) == "FAILED" and east.metric("tenfour_replication_failed_versions") == 1
     (failure,) = east.json(f"admin replication failures {BUCKET}")["failures"]
     assert failure["version_id"] == sse_c_version and "SSE-C" in failure["error"], failure
     assert east.json(f"admin replication retry {BUCKET}")["queued"] == 1

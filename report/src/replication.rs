@@ -6,6 +6,7 @@ use futures::future::try_join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskCount};
 use tenfour_types::BucketId;
 
@@ -48,14 +49,24 @@ pub async fn fetch(metadata: &Metadata) -> Result<Replication, ReportError> {
         .filter(|bucket| bucket_ids.contains_key(&bucket.id))
         .map(|bucket| {
             let views = backlogs.remove(&bucket.id).unwrap_or_default();
-            let total = BucketReplication::sum(&views, groups.len(), now_ms);
+            let scan_id = requested_scan_id(&config.bucket_settings(bucket.id));
+            let total = BucketReplication::sum(&views, groups.len(), scan_id, now_ms);
             (bucket.name.to_string(), total)
         })
         .collect())
 }
 
+/// Returns the id of the scan that a bucket's configuration asks for.
+fn requested_scan_id(settings: &BucketSettings) -> u64 {
+    let text = settings.documents.get(DOCUMENT_NAME);
+    let document = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
+    document
+        .and_then(|document| document["scan_id"].as_u64())
+        .unwrap_or(0)
+}
+
 impl BucketReplication {
-    fn sum(views: &[BacklogView], group_count: usize, now_ms: u64) -> Self {
+    fn sum(views: &[BacklogView], group_count: usize, scan_id: u64, now_ms: u64) -> Self {
         let oldest_ms = views.iter().filter_map(|view| view.oldest_pending_ms).min();
         let mut total = Self {
             oldest_pending_seconds: now_ms.saturating_sub(oldest_ms.unwrap_or(now_ms)) / 1000,
@@ -71,7 +82,7 @@ impl BucketReplication {
                 sum.versions += count.versions;
                 sum.bytes = sum.bytes.saturating_add(count.bytes);
             }
-            total.is_scanning |= backlog.scan_id == 0 || backlog.scan_cursor.is_some();
+            total.is_scanning |= !backlog.has_finished(scan_id);
             if total.error.is_empty() {
                 total.error.clone_from(&backlog.error);
             }
@@ -166,17 +177,18 @@ mod tests {
     #[test]
     fn oldest_change_of_any_group_decides_whether_replication_is_late() {
         let views = [view(500_000), view(100_000)];
-        let total = BucketReplication::sum(&views, 2, 1_000_000);
+        let total = BucketReplication::sum(&views, 2, 1, 1_000_000);
         assert_eq!(
             (total.pending.versions, total.oldest_pending_seconds),
             (4, 900)
         );
         assert!(!total.needs_attention() && !total.is_scanning);
-        assert!(BucketReplication::sum(&views, 2, 1_001_000).needs_attention());
+        assert!(BucketReplication::sum(&views, 2, 1, 1_001_000).needs_attention());
     }
 
     #[test]
     fn bucket_is_not_up_to_date_before_every_group_has_scanned_it() {
-        assert!(!BucketReplication::sum(&[], 2, 0).is_up_to_date());
+        assert!(!BucketReplication::sum(&[], 2, 1, 0).is_up_to_date());
+        assert!(BucketReplication::sum(&[view(0)], 1, 2, 0).is_scanning);
     }
 }

@@ -300,6 +300,8 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     // configured.
     let mut missing_metrics = referenced_metrics();
     assert!(missing_metrics.remove("tenfour_event_target_failing"));
+    // `replication.py` checks these, which need a replicated bucket.
+    missing_metrics.retain(|metric| !metric.starts_with("tenfour_replication_"));
     wait_until("all metrics are exported", || {
         let pages = [
             http_get(&exporter_address, "/metrics"),

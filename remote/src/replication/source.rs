@@ -14,6 +14,8 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, LeaseId, Manifest, MetaGroupId, VersionRef};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+/// Maximum number of versions that a gateway works on at a time, over all its lanes.
+const TRANSFERS_MAX: usize = 256;
 /// A gateway sends bodies of at most this many MiB at a time, so that a slow destination cannot
 /// take the memory that clients' reads need.
 const SENDING_MIB_MAX: u32 = 96;
@@ -33,6 +35,7 @@ pub trait Host: Backend {
 pub(super) struct Shared {
     pub(super) host: Arc<dyn Host>,
     pub(super) clients: Clients,
+    pub(super) transfers: Semaphore,
     sending_mib: Semaphore,
 }
 
@@ -41,6 +44,7 @@ impl Shared {
         Self {
             host,
             clients: Clients::default(),
+            transfers: Semaphore::new(TRANSFERS_MAX),
             sending_mib: Semaphore::new(SENDING_MIB_MAX as usize),
         }
     }

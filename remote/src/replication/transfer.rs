@@ -48,6 +48,7 @@ impl Transfer<'_> {
     /// Sends the version, and records the outcome. Succeeds if the task is no longer pending in its
     /// present revision, so that the key's next version may follow.
     pub(super) async fn run(&self) -> Result<(), Failure> {
+        let _permit = self.source.shared.transfers.acquire().await;
         let (task, revision) = (&self.view.task, self.view.task.revision);
         let change = match self.replicate().await {
             Ok(replica_id) => TaskChange::Complete {

@@ -64,7 +64,7 @@ pub struct ReplicationConfig {
     pub rules: Vec<Rule>,
     /// The document that GetBucketReplication returns.
     pub xml: String,
-    /// Changes whenever the existing versions must be scanned again.
+    /// Changes whenever the existing versions must be scanned again. `tenfour_report` reads it too.
     scan_id: u64,
     /// Whether the scan includes the existing versions of all rules, at an operator's request.
     is_resync: bool,
