@@ -2,7 +2,6 @@ package tenfour
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 )
@@ -10,12 +9,8 @@ import (
 // MaxBatchItems is the maximum number of items of one GetMany, ReadMany or PutMany.
 const MaxBatchItems = 1024
 
-const (
-	// guessedItemBytes is the buffer space per item in the first request of ReadMany, when no sizes are known yet.
-	guessedItemBytes = 16 << 10
-	// singleRequestsMax is the number of requests in flight for items that are not sent as a batch.
-	singleRequestsMax = 16
-)
+// singleRequestsMax is the number of requests in flight for items that are not sent as a batch.
+const singleRequestsMax = 16
 
 // GetItem names an object, or a range of it as in GetOptions.
 type GetItem struct {
@@ -41,49 +36,18 @@ type Result struct {
 // GetMany reads up to MaxBatchItems items into one buffer, and returns a result for each, in order. A batch is not a snapshot, and a missing or
 // denied key fails only its own item. An item that does not fit fails with BufferTooSmall, and its Needed is the total size of all such items.
 func (client *Client) GetMany(ctx context.Context, bucket string, items []GetItem, into []byte) ([]Result, error) {
-	if err := checkItemCount(len(items)); err != nil {
+	if err := checkGetItems(items); err != nil {
 		return nil, err
-	}
-	for _, item := range items {
-		if item.Start < 0 || item.Length < 0 || item.Last < 0 || (item.Last > 0 && (item.Start > 0 || item.Length > 0)) {
-			return nil, &Error{Kind: InvalidArgument, Text: fmt.Sprintf("invalid range in %+v: set either Last, or Start and Length, and none negative", item)}
-		}
 	}
 	return client.getMany(ctx, bucket, items, into)
 }
 
 // ReadMany is like GetMany, but allocates the memory.
 func (client *Client) ReadMany(ctx context.Context, bucket string, items []GetItem) ([]Result, error) {
-	if err := checkItemCount(len(items)); err != nil {
+	if err := checkGetItems(items); err != nil {
 		return nil, err
 	}
-	results, err := client.GetMany(ctx, bucket, items, make([]byte, len(items)*guessedItemBytes))
-	if err != nil {
-		return nil, err
-	}
-	// One more request is enough, unless the objects keep growing.
-	for attempt := 0; attempt < 5; attempt++ {
-		var indexes []int
-		var pending []GetItem
-		var neededBytes int64
-		for index, result := range results {
-			var failure *Error
-			if errors.As(result.Err, &failure) && failure.Kind == BufferTooSmall {
-				indexes, pending, neededBytes = append(indexes, index), append(pending, items[index]), failure.Needed
-			}
-		}
-		if len(pending) == 0 {
-			break
-		}
-		retried, err := client.GetMany(ctx, bucket, pending, make([]byte, neededBytes))
-		if err != nil {
-			return nil, err
-		}
-		for position, index := range indexes {
-			results[index] = retried[position]
-		}
-	}
-	return results, nil
+	return client.readMany(ctx, bucket, items)
 }
 
 // PutMany stores up to MaxBatchItems objects concurrently, and returns a result for each, in order. A batch is not a transaction: each object is
@@ -102,6 +66,15 @@ func (client *Client) PutMany(ctx context.Context, bucket string, items []PutIte
 		results[index].Object, results[index].Err = client.PutObject(ctx, bucket, items[index].Key, items[index].Data, items[index].Options)
 	})
 	return results, nil
+}
+
+func checkGetItems(items []GetItem) error {
+	for _, item := range items {
+		if item.Start < 0 || item.Length < 0 || item.Last < 0 || (item.Last > 0 && (item.Start > 0 || item.Length > 0)) {
+			return nil, &Error{Kind: InvalidArgument, Text: fmt.Sprintf("invalid range in %+v: set either Last, or Start and Length, and none negative", item)}
+		}
+	}
+	return checkItemCount(len(items))
 }
 
 func checkItemCount(count int) error {

@@ -134,13 +134,13 @@ func (client *Client) GetObject(ctx context.Context, bucket, key string, into []
 	})
 }
 
-// get reads at most maxBytes into the memory that claim returns for the response's length.
-func (client *Client) get(ctx context.Context, bucket, key string, options *GetOptions, maxBytes int, claim func(count int64) ([]byte, error)) (*Object, error) {
+// get reads into the memory that claim returns for the response's length. The timeout allows for expectedBytes.
+func (client *Client) get(ctx context.Context, bucket, key string, options *GetOptions, expectedBytes int, claim func(count int64) ([]byte, error)) (*Object, error) {
 	request, err := reading("GET", bucket, key, options)
 	if err != nil {
 		return nil, err
 	}
-	request.bytes = maxBytes
+	request.bytes = expectedBytes
 	var object *Object
 	err = client.do(ctx, request, func(response *http.Response) error {
 		object = objectOf(response)

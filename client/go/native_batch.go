@@ -8,12 +8,16 @@ import "C"
 
 import (
 	"context"
+	"errors"
 	"unsafe"
 )
 
 // batchedObjectBytesMax is the largest object that libtenfour sends in a batch. PutMany has to copy those, because C must not be given an array of
 // Go pointers.
 const batchedObjectBytesMax = 256 << 10
+
+// guessedItemBytes is the buffer space per item in the first request of ReadMany, when no sizes are known yet.
+const guessedItemBytes = 16 << 10
 
 func toResult(ctx context.Context, result *C.tenfour_result) Result {
 	if result.error != nil {
@@ -44,6 +48,36 @@ func (client *Client) getMany(ctx context.Context, bucket string, items []GetIte
 		if results[index] = toResult(ctx, result); results[index].Err == nil {
 			end := int64(result.offset) + results[index].Object.Count
 			results[index].Data = into[result.offset:end:end]
+		}
+	}
+	return results, nil
+}
+
+func (client *Client) readMany(ctx context.Context, bucket string, items []GetItem) ([]Result, error) {
+	results, err := client.getMany(ctx, bucket, items, make([]byte, len(items)*guessedItemBytes))
+	if err != nil {
+		return nil, err
+	}
+	// One more request is enough, unless the objects keep growing.
+	for attempt := 0; attempt < 5; attempt++ {
+		var indexes []int
+		var pending []GetItem
+		var neededBytes int64
+		for index, result := range results {
+			var failure *Error
+			if errors.As(result.Err, &failure) && failure.Kind == BufferTooSmall {
+				indexes, pending, neededBytes = append(indexes, index), append(pending, items[index]), failure.Needed
+			}
+		}
+		if len(pending) == 0 {
+			break
+		}
+		retried, err := client.getMany(ctx, bucket, pending, make([]byte, neededBytes))
+		if err != nil {
+			return nil, err
+		}
+		for position, index := range indexes {
+			results[index] = retried[position]
 		}
 	}
 	return results, nil

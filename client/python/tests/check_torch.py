@@ -70,12 +70,14 @@ def small_objects_are_read_in_one_batch(client, address):
     client.put_many(BUCKET, contents)
     dataset = tenfour.torch.MapDataset(client, BUCKET, "mixed/")
     with (
-        mock.patch.object(client, "get_many", wraps=client.get_many) as batches,
+        mock.patch.object(tenfour._native, "get_many", wraps=tenfour._native.get_many) as batches,
         mock.patch.object(client, "get_object_into", wraps=client.get_object_into) as gets,
     ):
         items = dataset.__getitems__(range(4))
     assert (batches.call_count, gets.call_count) == (1, 1)
     assert [item.numpy().tobytes() for item in items] == list(contents.values())
+    unlisted = tenfour.torch.MapDataset(client, BUCKET, keys=list(contents))
+    assert [item.numpy().tobytes() for item in unlisted.__getitems__(range(4))] == list(contents.values())
     assert items[2].view(torch.int64).tolist() == [0]
     client.delete_object(BUCKET, "mixed/b")
     harness.raises(tenfour.NotFound, dataset.__getitems__, [0, 1])
@@ -83,7 +85,11 @@ def small_objects_are_read_in_one_batch(client, address):
 
 @check
 def safetensors_are_loaded_as_tensors(client, address):
-    from safetensors.torch import save
+    try:
+        from safetensors.torch import save
+    except ModuleNotFoundError:
+        print("SKIPPED: safetensors is missing")
+        return
 
     tensors = {"half": torch.randn(400, 300).bfloat16(), "scalar": torch.tensor(2.5), "none": torch.empty(0, 3), "flags": torch.rand(9) > 0.5}
     client.put_object(BUCKET, "model.safetensors", save(tensors))

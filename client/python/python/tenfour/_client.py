@@ -469,17 +469,21 @@ class Client:
         authorized by itself. The first failed item's error is raised, or, with ``return_exceptions``, each error takes its item's place.
         """
         results: list[bytes | Error] = []
-        for batch in _batches(_to_ranges(items)):
-            outcomes = _native.get_many(self._native, bucket, batch)
-            bodies = [self._get_large_item(bucket, *item) if outcome is None else outcome for item, outcome in zip(batch, outcomes)]
-            results += bodies if return_exceptions else _raise_first_error(bodies, (item[0] for item in batch))
+        for (key, start, stop), outcome in self._get_small_items(bucket, items):
+            if outcome is None:
+                try:
+                    outcome = self.get_object(bucket, key, start=start, stop=stop)
+                except Error as error:
+                    outcome = error
+            if isinstance(outcome, Error) and not return_exceptions:
+                raise _with_key(outcome, key)
+            results.append(outcome)
         return results
 
-    def _get_large_item(self, bucket: str, key: str, start: int, stop: int | None) -> bytes | Error:
-        try:
-            return self.get_object(bucket, key, start=start, stop=stop)
-        except Error as error:
-            return error
+    def _get_small_items(self, bucket: str, items: Iterable[Item]) -> Iterator[tuple[tuple[str, int, int | None], bytes | Error | None]]:
+        """Yields each item with its result, or with ``None`` if it is too large to gain from a batch."""
+        for batch in _batches(_to_ranges(items)):
+            yield from zip(batch, _native.get_many(self._native, bucket, batch))
 
     def get_many_into(self, bucket: str, items: Iterable[Item], buffer: Buffer | Array) -> BatchRead:
         """Reads up to 1,024 items, as in :meth:`get_many`, into one buffer in host memory, packed without padding.
@@ -667,9 +671,14 @@ def _batches(items: Iterable[T]) -> Iterator[list[T]]:
 def _raise_first_error(results: list[T], keys: Iterable[str]) -> list[T]:
     for key, result in zip(keys, results):
         if isinstance(result, Error):
-            result.add_note(f"key: {key!r}")
-            raise result
+            raise _with_key(result, key)
     return results
+
+
+def _with_key(error: Error, key: str) -> Error:
+    """Names the failed item in the error's traceback."""
+    error.add_note(f"key: {key!r}")
+    return error
 
 
 def _to_handle(native: NativeHandle) -> ObjectHandle:

@@ -24,7 +24,7 @@ from torch import distributed  # type: ignore[import-not-found, unused-ignore]
 from torch.utils import data  # type: ignore[import-not-found, unused-ignore]
 
 from ._checkpoint import CheckpointReader, CheckpointWriter, memory_of
-from ._client import Client
+from ._client import Client, _with_key
 from .errors import BufferTooSmall, Error
 
 __all__ = ["CheckpointReader", "CheckpointWriter", "IterableDataset", "MapDataset"]
@@ -63,8 +63,7 @@ class _Objects:
     def convert(self, key: str, body: bytes | Error) -> Any:
         """Turns a result of a batch into an item."""
         if isinstance(body, Error):
-            body.add_note(f"key: {key!r}")
-            raise body
+            raise _with_key(body, key)
         content = torch.empty(len(body), dtype=torch.uint8)
         if body:
             memoryview(memory_of(content))[:] = body
@@ -75,14 +74,17 @@ class _Objects:
         if os.getpid() not in self._pools:
             self._pools[os.getpid()] = ThreadPoolExecutor(self.threads, "tenfour-data")
         submit = self._pools[os.getpid()].submit
-        items: dict[int, Callable[[], Any]] = {
-            index: submit(self.read, client, key, size).result for index, (key, size) in enumerate(objects) if size > BATCHED_BYTES_MAX
-        }
-        small_keys = {index: key for index, (key, _) in enumerate(objects) if index not in items}
-        bodies = client.get_many(self.bucket, small_keys.values(), return_exceptions=True)
-        for (index, key), body in zip(small_keys.items(), bodies):
-            items[index] = partial(self.convert, key, body) if self.transform is None else submit(self.convert, key, body).result
-        return [items[index] for index in range(len(objects))]
+        batch = client._get_small_items(self.bucket, [key for key, size in objects if size <= BATCHED_BYTES_MAX])
+        items: list[Callable[[], Any]] = []
+        for key, size in objects:
+            body = next(batch)[1] if size <= BATCHED_BYTES_MAX else None
+            if body is None:
+                items.append(submit(self.read, client, key, size).result)
+            elif self.transform is None:
+                items.append(partial(self.convert, key, body))
+            else:
+                items.append(submit(self.convert, key, body).result)
+        return items
 
 
 class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
