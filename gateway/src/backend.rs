@@ -14,8 +14,8 @@ use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::replication::DestinationCheck;
 use tenfour_ops::transfer::{
-    Authorize, AuthorizedBucket, BatchLookup, BodyStream, Destination, OpenObject, PutResult,
-    ReadError, ReadRange, Source, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, Destination, OpenObject,
+    PutResult, ReadError, ReadRange, Source, WriteError,
 };
 use tenfour_ops::{AdminHandles, Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
 use tenfour_outbound::events::EventTargets;
@@ -133,9 +133,21 @@ impl Backend for Gateway {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        self.get_version(authorizer, key, version, range)
-            .await
-            .map(OpenObject::boxed)
+        let mut may_be_at_source = true;
+        loop {
+            let result = self.get_version(authorizer, key, version, range).await;
+            if may_be_at_source
+                && matches!(result, Err(ReadError::NoSuchKey | ReadError::NoSuchVersion))
+                && let Some(import) = self.import_for(authorizer)?
+            {
+                match Box::pin(import.read(key, version, range)).await? {
+                    Some(object) => return Ok(object),
+                    None => may_be_at_source = false,
+                }
+            } else {
+                return result.map(OpenObject::boxed);
+            }
+        }
     }
 
     async fn look_up_many(
@@ -143,7 +155,26 @@ impl Backend for Gateway {
         authorizer: &dyn Authorize,
         reads: &[(&ObjectKey, ReadRange)],
     ) -> Result<BatchLookup, ReadError> {
-        Gateway::look_up_many(self, authorizer, reads).await
+        let mut lookup = Gateway::look_up_many(self, authorizer, reads).await?;
+        if self.import_for(authorizer)?.is_some() {
+            // A read of its own finds a missing key at the source.
+            for object in &mut lookup.objects {
+                object.take_if(|result| matches!(result, Err(ReadError::NoSuchKey)));
+            }
+        }
+        Ok(lookup)
+    }
+
+    async fn fetch_imported(
+        &self,
+        authorizer: &dyn Authorize,
+        key: &ObjectKey,
+        version: VersionRef,
+    ) -> Result<(), AccessError> {
+        match self.import_for(authorizer)? {
+            Some(import) => Ok(import.fetch(key, Some(version)).await?),
+            None => Ok(()),
+        }
     }
 
     async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
@@ -172,18 +203,35 @@ impl Backend for Gateway {
             };
             (group, build_query(bucket))
         };
-        Ok(self.index_query(authorizer, make_query).await?)
+        let response = self.index_query(authorizer, make_query).await?;
+        if matches!(response, IndexResponse::ObjectParts(None))
+            && let Some(import) = self.import_for(authorizer)?
+        {
+            let bucket = AuthorizedBucket::new(import.bucket.clone(), &self.config());
+            return Box::pin(import.query_parts(build_query(&bucket))).await;
+        }
+        Ok(response)
     }
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {
-        Ok(self.metadata().list(request).await?)
+        match self.import(request.bucket) {
+            Some(import) => Ok(Box::pin(import.list(request))
+                .await
+                .map_err(AccessError::from)?),
+            None => Ok(self.metadata().list(request).await?),
+        }
     }
 
     async fn list_versions(
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError> {
-        Ok(self.metadata().list_versions(request).await?)
+        match self.import(request.bucket) {
+            Some(import) => Ok(Box::pin(import.list_versions(request))
+                .await
+                .map_err(AccessError::from)?),
+            None => Ok(self.metadata().list_versions(request).await?),
+        }
     }
 
     async fn commit_cluster_command(

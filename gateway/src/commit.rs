@@ -15,13 +15,14 @@ use crate::failpoints;
 use crate::gateway::Gateway;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{IndexDone, VersionedIndexResponse};
+use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IndexDone, VersionedIndexResponse};
 use tenfour_metadata_client::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
 use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
-use tenfour_ops::{replication, trace};
+use tenfour_ops::{OpError, replication, trace};
+use tenfour_remote::import::Dependency;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId,
@@ -134,14 +135,32 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
+        let mut is_prepared = false;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
             }
             let ticket = self.lease().allocate_command();
             let command_id = ticket.id();
+            let command = make_command(&authorization.bucket, command_id);
+            if !is_prepared
+                && let Some(dependency) = Dependency::of(&command)
+                && authorization
+                    .bucket
+                    .settings
+                    .documents
+                    .contains_key(IMPORT_DOCUMENT)
+            {
+                ticket.abandon();
+                // Without the import, the next attempt is rejected for its stale configuration.
+                if let Some(import) = self.import(authorization.bucket.id) {
+                    Box::pin(import.prepare(authorizer, key, dependency)).await?;
+                }
+                is_prepared = true;
+                continue;
+            }
             let command = replication::prepare(
-                make_command(&authorization.bucket, command_id),
+                command,
                 &authorization.bucket.settings,
                 self.metadata().level(),
             );
@@ -417,6 +436,18 @@ impl From<QueryError> for CommitError {
         match error {
             QueryError::Access(error) => Self::Access(error),
             QueryError::Metadata(error) => Self::Metadata(error),
+        }
+    }
+}
+
+impl From<OpError> for CommitError {
+    fn from(error: OpError) -> Self {
+        match error {
+            OpError::Access(error) => Self::Access(error),
+            OpError::PreconditionFailed => Self::Rejected(IndexRejection::PreconditionFailed),
+            OpError::OutcomeUnknown => Self::OutcomeUnknown,
+            OpError::Metadata(reason) => Self::Metadata(reason),
+            error => Self::Metadata(error.to_string()),
         }
     }
 }

@@ -283,6 +283,7 @@ impl Gateway {
             encryption: config.encryption,
             direct_reads: config.direct_reads,
             usage_cache: UsageCache::default(),
+            imports: Arc::default(),
         });
         gateway_state.keys.spawn_maintenance();
         let packer = Packer::new(gateway_state.clone(), config.memory_timeout.scaled());

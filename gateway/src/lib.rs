@@ -14,6 +14,7 @@ mod fanout;
 mod gateway;
 mod gather;
 mod get;
+mod import;
 pub mod jobs;
 mod latency;
 mod memory;

@@ -20,6 +20,7 @@ use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_outbound::events::EventTargets;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
+use tenfour_remote::import::Imports;
 use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 
 /// Losing a second lease within this time suggests that another gateway has the same name.
@@ -52,6 +53,7 @@ pub(crate) struct Shared {
     pub(crate) encryption: EncryptionSettings,
     pub(crate) direct_reads: DirectReadSettings,
     pub(crate) usage_cache: UsageCache,
+    pub(crate) imports: Arc<Imports>,
 }
 
 /// State for replacing a lease that the cluster has ended.

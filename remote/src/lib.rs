@@ -4,5 +4,6 @@
 //! Versions keep their identity when they are copied ([`tenfour_ops::identity`]).
 
 pub mod client;
+pub mod import;
 pub mod remotes;
 pub mod replication;

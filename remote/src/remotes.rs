@@ -11,6 +11,7 @@ use tenfour_encryption::DataKey;
 use tenfour_kms::{EncryptionRequest, KeyError, KeyManager};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
 use tenfour_ops::OpError;
 use tenfour_types::{BucketName, Encryption};
@@ -22,7 +23,7 @@ const NAME_BYTES_MAX: usize = 63;
 const ATTEMPTS_MAX: usize = 10;
 /// The bucket settings that link a bucket to a remote. Each is a JSON object whose field `remote`
 /// has the remote's name.
-const LINK_DOCUMENTS: [&str; 2] = ["import", "replication"];
+const LINK_DOCUMENTS: [&str; 2] = [IMPORT_DOCUMENT, "replication"];
 
 /// A configured remote.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

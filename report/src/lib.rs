@@ -13,6 +13,7 @@ pub mod garbage;
 pub mod gateways;
 pub mod handles;
 pub mod health;
+pub mod imports;
 pub mod level;
 pub mod lifecycle;
 pub mod locations;

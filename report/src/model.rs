@@ -6,6 +6,7 @@
 //! has served a linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
+use crate::imports::{self, ImportStatus};
 use crate::replication::{self, Replication};
 use crate::shapes::Shapes;
 use crate::stripes::{StripeRedundancy, is_responsive};
@@ -97,6 +98,7 @@ pub struct Health {
     pub event_backlogs: BTreeMap<String, Backlog>,
     /// The replication queues; `None` if they could not be read.
     pub replication: Option<Replication>,
+    pub imports: Vec<ImportStatus>,
 }
 
 impl Health {
@@ -124,6 +126,9 @@ impl Health {
         let mut health = Self::new(status, silent_nodes, replicas?).with_shapes(shapes);
         health.event_backlogs = backlogs_result.unwrap_or_default();
         health.replication = replication_result.ok().and_then(Result::ok);
+        health.imports = timeout(budget.response_timeout, imports::fetch(metadata))
+            .await
+            .unwrap_or_default();
         let mut available_groups = Vec::new();
         for (group, has_responded) in groups.into_iter().zip(responsiveness) {
             let group_list = if has_responded {
@@ -173,6 +178,7 @@ impl Health {
             unavailable_groups: Vec::new(),
             event_backlogs: BTreeMap::new(),
             replication: Some(Replication::new()),
+            imports: Vec::new(),
             status,
             silent_nodes,
             effective_map: map,

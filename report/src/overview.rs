@@ -2,6 +2,7 @@
 
 use crate::disks::describe_offline_disks;
 use crate::health::state_label;
+use crate::imports::ImportStatus;
 use crate::lifecycle::LifecycleProgress;
 use crate::metadata_groups::groups;
 use crate::model::{Health, TimeBudget};
@@ -141,6 +142,7 @@ impl Overview {
             "leases": gateways::as_json(status),
             "metadata_backup": backups::as_json(&self.backups),
             "lifecycle": self.lifecycle.as_json(),
+            "imports": self.health.imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
             "events": events::as_json(&self.health.event_backlogs),
             "replication": self.health.replication.as_ref().map(replication::as_json),
             "metadata_split": splitting::as_json(&self.splits),

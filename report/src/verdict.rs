@@ -4,6 +4,7 @@
 use crate::disks::describe_offline_disks;
 use crate::gateways::{GatewayLease, describe_silent, leases};
 use crate::health::state_label;
+use crate::imports::ImportStatus;
 use crate::model::Health;
 use crate::rebalancing::describe_pending_nodes;
 use crate::space::{SpaceUsage, object_bytes_left};
@@ -70,6 +71,10 @@ impl Verdict {
         ];
         let mut findings: Vec<Finding> = vec![check_nodes(health)];
         findings.extend(checks.iter().filter_map(|check| check(health)));
+        let import_problems = health.imports.iter().filter_map(ImportStatus::problem);
+        findings.extend(
+            import_problems.map(|problem| (State::Warning, format!("{}.", capitalize(&problem)))),
+        );
         // The sort is stable, so the finding about nodes comes first among equally severe ones.
         findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
         let (severity, summary) = findings.remove(0);

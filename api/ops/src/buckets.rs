@@ -8,6 +8,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use tenfour_access::Identity;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ClusterSuccess};
+use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
 use tenfour_metadata_client::api::{
     Bucket, BucketState, ClusterCommand, Config, IndexQuery, IndexResponse, User,
 };
@@ -145,6 +146,15 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
         state,
         ..
     } = find(backend, access_request).await?;
+    // Objects that have not arrived yet belong to the bucket too.
+    if backend
+        .config()
+        .bucket_settings(bucket_id)
+        .documents
+        .contains_key(IMPORT_DOCUMENT)
+    {
+        return Err(OpError::BucketNotEmpty);
+    }
     // Abort the uploads, unless an earlier attempt left the bucket closed. A closed bucket rejects
     // commands until it is removed or reopened below.
     if state == BucketState::Open && !is_empty(backend, access_request, bucket_id).await? {

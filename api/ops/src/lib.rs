@@ -177,6 +177,15 @@ pub trait Backend: Send + Sync + 'static {
     async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
         vec![Ok(()); bodies.len()]
     }
+    /// Waits until a version that [was passed through](OpenObject::is_passed_through) is stored here.
+    async fn fetch_imported(
+        &self,
+        _authorizer: &dyn Authorize,
+        _key: &ObjectKey,
+        _version: VersionRef,
+    ) -> Result<(), AccessError> {
+        Ok(())
+    }
     /// Commits one command to the metadata group of `key`. If the authorization turns out to be
     /// stale, the command is built again with a new id.
     async fn commit(

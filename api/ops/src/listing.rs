@@ -6,8 +6,8 @@ use crate::{Backend, OpError};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::future::Future;
-use tenfour_metadata_client::api::index::{VersionPage, VersionsRequest};
-use tenfour_metadata_client::api::{ListPage, ListRequest};
+use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::{Config, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 
@@ -106,7 +106,15 @@ where
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
+        // A page that was read before an import was known lacks the source's keys.
+        let is_importing = |config: &Config| {
+            config
+                .bucket_settings(bucket.id)
+                .documents
+                .contains_key(IMPORT_DOCUMENT)
+        };
         if access_request.check(&latest_config)?.id == bucket.id
+            && is_importing(&config) == is_importing(&latest_config)
             && config_version <= latest_config.version
         {
             return Ok(page);

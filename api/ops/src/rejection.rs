@@ -215,6 +215,7 @@ impl From<AccessError> for Rejection {
             AccessError::NoSuchBucket => {
                 rejection("NoSuchBucket", "The specified bucket does not exist")
             }
+            AccessError::ImportSource(_) => service_unavailable_error(&error.to_string()),
             AccessError::QuotaExceeded(reason) => {
                 rejection_with_status("QuotaExceeded", 403, reason)
             }

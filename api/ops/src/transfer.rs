@@ -14,8 +14,8 @@ use tenfour_metadata_client::api::index::{EventKind, EventNotification, NewVersi
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::direct::{self, Chunk, ClientAccess, DigestKind};
 use tenfour_types::{
-    Attributes, BucketName, Checksum, CommandId, ETag, Headers, Manifest, ObjectKey, Retention,
-    UploadId, VersionId, Versioning,
+    Attributes, BucketName, Checksum, CommandId, ETag, Headers, LeaseId, Manifest, ObjectKey,
+    Retention, UploadId, VersionId, Versioning,
 };
 use thiserror::Error;
 
@@ -197,6 +197,10 @@ pub enum AccessError {
     /// excess.
     #[error("{0}")]
     QuotaExceeded(String),
+    /// The bucket is being imported, and the request depends on something that has not arrived and
+    /// cannot be fetched now.
+    #[error("the bucket is being imported, and the request needs its source: {0}")]
+    ImportSource(String),
 }
 
 /// The body of an incoming object. The source computes the checksums that the client asked for
@@ -370,6 +374,19 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub transports: Transports,
     /// Yields verified bytes in order, or an error. It never yields incorrect data.
     pub body: B,
+}
+
+/// The manifest version of an object that is read from an import's source. No command has this id.
+pub const PASSED_THROUGH: CommandId = CommandId {
+    lease: LeaseId(0),
+    sequence: 0,
+};
+
+impl<B> OpenObject<B> {
+    /// Whether the object has not been imported yet, and is read from the import's source.
+    pub fn is_passed_through(&self) -> bool {
+        self.manifest.version == PASSED_THROUGH
+    }
 }
 
 impl<B: BodyStream + 'static> OpenObject<B> {

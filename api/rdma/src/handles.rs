@@ -16,7 +16,7 @@ use tenfour_ops::counters::increment;
 use tenfour_ops::pinned::PinnedVersion;
 use tenfour_ops::reading::ReadOutcome;
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
 use tenfour_ops::transfer::{AccessError, Authorize as _};
 use tenfour_rdma::{Frozen, Provider, ReadGrant, Remote, WHILE_CONNECTED};
 use tenfour_types::Headers;
@@ -83,7 +83,19 @@ impl SessionContext {
         let access = &with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let request = build_read_request(read, selector, state.customer_key.take())?;
-        let object = match request.get(backend, access, &key).await? {
+        let mut outcome = request.get(backend, access, &key).await?;
+        // Only a version that is stored here can be pinned.
+        if let ReadOutcome::Open(_, object) = &outcome
+            && object.is_passed_through()
+        {
+            let version = object.attributes.id.to_ref();
+            drop(outcome);
+            backend
+                .fetch_imported(&LookupAuthorizer(access), &key, version)
+                .await?;
+            outcome = request.get(backend, access, &key).await?;
+        }
+        let object = match outcome {
             ReadOutcome::Open(_, object) => object,
             ReadOutcome::NotModified(metadata) => {
                 let object = object_info(&metadata, None);

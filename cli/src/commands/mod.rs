@@ -5,6 +5,7 @@ pub mod check;
 pub mod config;
 pub mod generate;
 mod hosts;
+pub mod import;
 pub mod join;
 pub mod operation;
 pub mod remotes;

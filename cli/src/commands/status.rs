@@ -148,6 +148,9 @@ impl Report {
         if let Some(lifecycle) = overview.lifecycle.to_text(iso_date) {
             outln!(session, "{lifecycle}");
         }
+        for import in &overview.health.imports {
+            session.print(import.to_text());
+        }
         splitting::to_text(&overview.splits)
             .iter()
             .for_each(|split| outln!(session, "{split}"));

@@ -11,6 +11,7 @@ mod growth;
 mod handles;
 mod heal;
 mod host_names;
+mod import;
 mod join;
 mod messages;
 mod metrics;

@@ -245,6 +245,7 @@ async fn serve(
     let repack_task = gateway.start_repacking(backup_interval);
     let restripe_task = gateway.start_restriping(backup_interval);
     let lifecycle_task = gateway.start_lifecycle();
+    let import_task = gateway.start_imports();
     let event_delivery_task = gateway.deliver_events();
     let replication_task = gateway.start_replication();
     let counters_fn = &|| {
@@ -288,6 +289,7 @@ async fn serve(
     drop((
         backup_task,
         lifecycle_task,
+        import_task,
         repack_task,
         restripe_task,
         event_delivery_task,

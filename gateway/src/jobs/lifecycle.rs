@@ -20,7 +20,7 @@ use removal::BucketWithRules;
 use round::Round;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
-use tenfour_metadata_client::api::index::LifecycleScanProgress;
+use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, LifecycleScanProgress};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_ops::lifecycle::{RulesCache, midnight_before};
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
@@ -187,7 +187,11 @@ impl LifecycleScanner {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT_NAME);
         buckets.range(min_id..).find_map(|(bucket_id, ())| {
-            let settings = config.settings.get(bucket_id)?;
+            // Rules would misjudge a history that is still arriving.
+            let settings = config
+                .settings
+                .get(bucket_id)
+                .filter(|settings| !settings.documents.contains_key(IMPORT_DOCUMENT))?;
             let rules = self.rules_cache.get(*bucket_id, settings)?;
             let has_enabled_rule = rules.rules.iter().any(|rule| rule.is_enabled);
             let bucket = has_enabled_rule.then(|| config.bucket_by_id(*bucket_id))??;

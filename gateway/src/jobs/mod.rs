@@ -1,5 +1,5 @@
 //! Background jobs: lifecycle expiration, repacking, restriping, metadata backups, event delivery,
-//! replication, and encryption in place.
+//! replication, imports, and encryption in place.
 //!
 //! `assignment` assigns each metadata group's work to one live gateway.
 
@@ -7,6 +7,7 @@ mod assignment;
 pub(crate) mod backup;
 pub(crate) mod delivery;
 pub mod encrypt;
+pub mod import;
 pub(crate) mod lifecycle;
 pub(crate) mod repack;
 mod replication;

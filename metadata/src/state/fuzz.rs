@@ -181,6 +181,8 @@ impl TestGroup {
                 | IndexCommand::CountUsage { .. }
                 | IndexCommand::CountShapes { .. }
                 | IndexCommand::ChangeReplicationQueue { .. }
+                | IndexCommand::ClearImport { .. }
+                | IndexCommand::RecordImport { .. }
                 | IndexCommand::CountLeavingUsage { .. }
                 | IndexCommand::Trim { .. }
         );

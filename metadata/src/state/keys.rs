@@ -66,6 +66,8 @@ pub(super) mod tag {
     pub(in crate::state) const SHAPES: u8 = 24;
     /// Groups 1..n: row kind, bucket, … → a row of the replication queue.
     pub(in crate::state) const REPLICATION: u8 = 29;
+    /// Group 1: bucket → `ImportProgress`.
+    pub(in crate::state) const IMPORT: u8 = 30;
 
     /// Group 0: the `ClusterIdentity`.
     pub(in crate::state) const IDENTITY: u8 = 32;
@@ -323,10 +325,12 @@ const NONCURRENT_BIT: u64 = 1 << 62;
 /// Flag in the bucket id of a row key: the row points to a key's noncurrent null version or, together
 /// with `NONCURRENT_BIT`, to a noncurrent imported version.
 const POINTER_BIT: u64 = 1 << 61;
+/// Flag in the bucket id of a row key: the row is the tombstone of a key that is being imported.
+const TOMBSTONE_BIT: u64 = 1 << 60;
 
 /// Whether the bucket id is small enough not to collide with the flag bits above.
 pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
-    bucket.0 < POINTER_BIT
+    bucket.0 < TOMBSTONE_BIT
 }
 
 /// Key of a noncurrent version. Versions of a key sort newest first.
@@ -376,13 +380,18 @@ pub(super) fn foreign_version(bucket: BucketId, key: &str, id: ForeignId) -> Vec
     row_key
 }
 
-/// Returns the bucket of a version row, or `None` for a pointer.
+/// Key of an import's tombstone. An empty or partial `key` gives a prefix for scans.
+pub(super) fn import_tombstone(bucket: BucketId, key: &str) -> Vec<u8> {
+    object(BucketId(bucket.0 | TOMBSTONE_BIT), key)
+}
+
+/// Returns the bucket of a version row, or `None` for a pointer or tombstone.
 pub(super) fn bucket_of_version(row_key: &[u8]) -> Option<BucketId> {
     let bucket_id = row_key.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
     Some(BucketId(bucket_id)).filter(|bucket| is_valid_bucket_id(*bucket))
 }
 
-/// Returns the bucket and object key of a version row, or `None` for a pointer.
+/// Returns the bucket and object key of a version row, or `None` for a pointer or tombstone.
 pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
     let (bucket, (bucket_bytes, key)) = (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
     let is_noncurrent = u64::from_be_bytes(*bucket_bytes) & NONCURRENT_BIT != 0;
@@ -404,7 +413,7 @@ pub(super) fn parse_bucket_and_key(row_key: &[u8]) -> Option<(BucketId, String)>
         String::from_utf8(key.to_vec()).ok()?
     };
     Some((
-        BucketId(flagged_bucket_id & !(NONCURRENT_BIT | POINTER_BIT)),
+        BucketId(flagged_bucket_id & !(NONCURRENT_BIT | POINTER_BIT | TOMBSTONE_BIT)),
         key,
     ))
 }

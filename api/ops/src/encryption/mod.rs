@@ -88,6 +88,18 @@ impl WriteEncryption {
         Self::generate(backend, bucket, None).await
     }
 
+    /// Like `for_bucket_default`, for a copy of another store's object. If the original is encrypted
+    /// and the bucket has no default, uses SSE-S3.
+    pub async fn for_copy(
+        backend: &dyn Backend,
+        bucket: &BucketName,
+        is_original_encrypted: bool,
+    ) -> Result<Self, OpError> {
+        let has_default = Rule::for_bucket(&backend.config(), bucket).is_some();
+        let request = (is_original_encrypted && !has_default).then_some(EncryptionRequest::S3);
+        Self::generate(backend, bucket, request).await
+    }
+
     async fn generate(
         backend: &dyn Backend,
         bucket: &BucketName,

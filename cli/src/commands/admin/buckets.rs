@@ -6,6 +6,7 @@ use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, anyhow, bail};
 use serde_json::json;
 use tenfour_access::acl_request::RequestedAcl;
+use tenfour_gateway::Gateway;
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User};
@@ -49,48 +50,57 @@ pub(super) async fn run(session: &Session, command: BucketCommand) -> Result<()>
 async fn create(name: BucketName, owner: Option<&str>, session: &Session) -> Result<()> {
     let create_future =
         session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
-            let metadata = gateway.metadata();
-            let config = metadata.refresh_config().await?;
-            if let Some(bucket) = config.buckets.get(&name) {
-                bail!(
-                    "bucket {name} already exists; it is owned by {}",
-                    display_name(&config, &bucket.owner)
-                );
-            }
-            let (owner, owner_id) = resolve_owner(&config, owner)?;
-            let mut settings = BucketSettings::default();
-            let requester = Requester::new(&owner.access_key, &owner.secret_key);
-            acls::init_bucket(
-                gateway,
-                (&requester, &name),
-                None,
-                &RequestedAcl::default(),
-                &mut settings,
-            )
-            .await
-            .map_err(rejection_to_error)?;
-            let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
-            // Prefer `CreateBucket`, which every cluster feature level supports.
-            let command = match settings == BucketSettings::default() {
-                true => ClusterCommand::CreateBucket {
-                    name,
-                    owner,
-                    created_ms,
-                },
-                false => ClusterCommand::CreateBucketWithSettings {
-                    name,
-                    owner,
-                    created_ms,
-                    settings,
-                },
-            };
-            super::commit_cluster_command(metadata, command).await?;
-            Ok(display_name(&config, &requester.access_key))
+            create_bucket(gateway, &name, owner).await
         });
     let owner = create_future.await?;
     outln!(session, "created bucket {name}, owned by {owner}");
     session.set_result(json!({ "name": name.as_str(), "owner": owner }));
     Ok(())
+}
+
+/// Creates a bucket with the default settings. Returns the name of its owner.
+pub(crate) async fn create_bucket(
+    gateway: &Gateway,
+    name: &BucketName,
+    owner: Option<&str>,
+) -> Result<String> {
+    let metadata = gateway.metadata();
+    let config = metadata.refresh_config().await?;
+    if let Some(bucket) = config.buckets.get(name) {
+        bail!(
+            "bucket {name} already exists; it is owned by {}",
+            display_name(&config, &bucket.owner)
+        );
+    }
+    let (owner, owner_id) = resolve_owner(&config, owner)?;
+    let mut settings = BucketSettings::default();
+    let requester = Requester::new(&owner.access_key, &owner.secret_key);
+    acls::init_bucket(
+        gateway,
+        (&requester, name),
+        None,
+        &RequestedAcl::default(),
+        &mut settings,
+    )
+    .await
+    .map_err(rejection_to_error)?;
+    let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
+    // Prefer `CreateBucket`, which every cluster feature level supports.
+    let command = match settings == BucketSettings::default() {
+        true => ClusterCommand::CreateBucket {
+            name,
+            owner,
+            created_ms,
+        },
+        false => ClusterCommand::CreateBucketWithSettings {
+            name,
+            owner,
+            created_ms,
+            settings,
+        },
+    };
+    super::commit_cluster_command(metadata, command).await?;
+    Ok(display_name(&config, &requester.access_key))
 }
 
 async fn remove(name: BucketName, session: &Session) -> Result<()> {

@@ -28,6 +28,7 @@ mod user_names;
 mod users;
 
 pub use buckets::BucketCommand;
+pub(crate) use buckets::create_bucket;
 pub use gateways::GatewayCommand;
 pub use kms::{KmsCommand, MasterKeyArguments};
 pub use nodes::NodeCommand;

@@ -1,6 +1,7 @@
 //! The command line of `status`, `top` and `admin`, from which the admin API is derived too.
 
 use crate::commands::admin::{self, AdminCommand};
+use crate::commands::import::{self, ImportCommand};
 use crate::commands::remotes::{self, RemoteCommand};
 use crate::commands::session::Session;
 use crate::commands::status::{self, StatusArguments};
@@ -65,6 +66,13 @@ pub enum Operation {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
+    /// Import buckets from another S3 store while clients already use them here.
+    Import {
+        #[command(subcommand)]
+        command: ImportCommand,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
     /// Manage the S3 endpoints that buckets are imported from or replicated to.
     Remote {
         #[command(subcommand)]
@@ -78,6 +86,7 @@ impl Operation {
     pub(super) fn connection(&self) -> &ConnectionArguments {
         let (Self::Status { connection, .. }
         | Self::Top { connection, .. }
+        | Self::Import { connection, .. }
         | Self::Remote { connection, .. }
         | Self::Admin { connection, .. }) = self;
         connection
@@ -112,6 +121,7 @@ impl Operation {
         let result = match self {
             Self::Status { arguments, .. } => status::run(session, arguments).await,
             Self::Top { arguments, .. } => top::run(session, arguments).await,
+            Self::Import { command, .. } => Box::pin(import::run(session, command)).await,
             Self::Remote { command, .. } => Box::pin(remotes::run(session, command)).await,
             Self::Admin { command, .. } => Box::pin(admin::run(session, *command)).await,
         };

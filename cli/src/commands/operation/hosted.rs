@@ -23,8 +23,9 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
     let words: Vec<&str> = name.split('/').collect();
     let ["admin", ref admin_words @ ..] = words[..] else {
         return match words[..] {
-            ["status" | "top"] | ["remote", "list"] => Some(GET_CLUSTER),
+            ["status" | "top"] | ["remote", "list"] | ["import", "status"] => Some(GET_CLUSTER),
             ["remote", _] => Some("tenfour:ManageRemotes"),
+            ["import", "start" | "verify" | "finish" | "cancel"] => Some("tenfour:ManageImports"),
             _ => None,
         };
     };

@@ -45,6 +45,19 @@ export interface KmsKey {
   versions: number;
 }
 
+export interface BucketImport {
+  bucket: string;
+  source: string;
+  state: "copying" | "interrupted" | "copied" | "incomplete";
+  versions_done: number;
+  bytes_done: number;
+  bytes_total: number;
+  /** null until the source has been counted. */
+  percent: number | null;
+  bytes_per_second: number;
+  seconds_left: number | null;
+}
+
 export interface Cluster {
   cluster: string;
   health: { state: "ok" | "warning" | "critical"; sentence: string; notes: string[] };
@@ -69,6 +82,7 @@ export interface Cluster {
     paused: boolean;
   };
   scrub?: { shards_left: number; ended_seconds_ago: number | null; disks_reading: number };
+  imports?: BucketImport[];
   metadata_groups: {
     group_id: number;
     leader: string;

@@ -1,6 +1,6 @@
 // The cluster overview: health, problems and their remedies, capacity and traffic.
 import type { ComponentChildren } from "preact";
-import { type Cluster, getCluster, type Node } from "../lib/admin.ts";
+import { type BucketImport, type Cluster, getCluster, type Node } from "../lib/admin.ts";
 import { formatBytes, formatCount, formatDuration, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
 import { ErrorNotice, Heading, Loading, Status, UsageBar } from "../ui/components.tsx";
@@ -42,6 +42,9 @@ function Report({ cluster }: { cluster: Cluster }) {
         <FailureTolerance cluster={cluster} />
         <FreeCapacity cluster={cluster} />
         <Rebalancing cluster={cluster} />
+        {cluster.imports?.map((bucketImport) => (
+          <Import key={bucketImport.bucket} progress={bucketImport} />
+        ))}
       </dl>
     </>
   );
@@ -193,6 +196,28 @@ function Rebalancing({ cluster: { rebalancing } }: { cluster: Cluster }) {
     <Stat name="Rebalancing" value={value}>
       <p>
         {formatBytes(rebalancing.bytes_left)} to move in {formatCount(slots)} shard slots. Objects remain readable.
+      </p>
+    </Stat>
+  );
+}
+
+const IMPORT_LABELS = {
+  copying: "Estimating time left",
+  interrupted: "Interrupted",
+  copied: "Copied",
+  incomplete: "Some keys failed",
+};
+
+function Import({ progress }: { progress: BucketImport }) {
+  const { state, percent, seconds_left: secondsLeft } = progress;
+  const value = secondsLeft === null ? IMPORT_LABELS[state] : `${formatDuration(secondsLeft)} left`;
+  return (
+    <Stat name={`Import into ${progress.bucket}`} value={value}>
+      <progress max={100} value={percent ?? undefined} aria-label={`Import into ${progress.bucket}`} />
+      <p>
+        {pluralize(progress.versions_done, "version")} from {progress.source}, {formatBytes(progress.bytes_done)}
+        {percent !== null && ` of ${formatBytes(progress.bytes_total)}`}
+        {state === "copying" && `, at ${formatBytes(progress.bytes_per_second)}/s`}.
       </p>
     </Stat>
   );

@@ -5,6 +5,7 @@ use crate::commit::CommitError;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
 use tenfour_metadata_client::api::index::{
     DeleteConditions, EventKind, EventNotification, IndexDone, NewVersion,
 };
@@ -34,7 +35,7 @@ impl Authorize for BucketWithRules {
         let rules_unchanged = Arc::ptr_eq(current_settings, &self.settings)
             || current_settings.documents.get(DOCUMENT_NAME)
                 == self.settings.documents.get(DOCUMENT_NAME);
-        if rules_unchanged {
+        if rules_unchanged && !current_settings.documents.contains_key(IMPORT_DOCUMENT) {
             Ok(bucket.clone())
         } else {
             Err(AccessError::Denied)

@@ -4,6 +4,7 @@
 //! metadata group also commits, in order. A shard's home is the disk that its placement group
 //! assigns to it. An override records that a shard is stored on a different disk.
 
+mod import;
 mod lifecycle;
 mod rejection;
 mod repack;
@@ -13,6 +14,9 @@ mod restripe;
 mod usage;
 mod versions;
 
+pub use import::{
+    IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, ImportScan, ImportState, ImportedKey,
+};
 pub use lifecycle::LifecycleScanProgress;
 pub use rejection::IndexRejection;
 pub use repack::{RepackPage, Repackable};
@@ -264,6 +268,16 @@ pub enum IndexCommand {
     ChangeReplicationQueue {
         bucket: BucketId,
         change: replication::QueueChange,
+    },
+    /// Gives a key a tombstone, after which `PlaceVersion` rejects imported versions of it.
+    AddImportTombstone { bucket: BucketId, key: ObjectKey },
+    /// Removes the progress of an ended import, and a batch of its tombstones. Replies `Deleted`,
+    /// which says whether there were any. Sent without a lease, but checked for a stale config.
+    ClearImport { bucket: BucketId },
+    /// Records an import's progress, unless that of a later pass is recorded. Sent without a lease.
+    RecordImport {
+        bucket: BucketId,
+        progress: Box<ImportProgress>,
     },
 }
 
@@ -599,6 +613,15 @@ pub enum IndexQuery {
         /// The cursor from the previous page.
         after: Option<Vec<u8>>,
     },
+    /// The state of some keys of this group, and of some prefixes, in a bucket that is being
+    /// imported. At most `LIST_KEYS_MAX` of each are answered.
+    ImportState {
+        bucket: BucketId,
+        keys: Vec<ObjectKey>,
+        prefixes: Vec<String>,
+    },
+    /// The progress of a bucket's import.
+    ImportProgress { bucket: BucketId },
 }
 
 /// Selects stripe rows through the secondary index, without a full scan.

@@ -50,6 +50,7 @@ fn depends_on_key_ownership(query: &IndexQuery) -> bool {
         | IndexQuery::Objects { .. }
         | IndexQuery::Versions(_)
         | IndexQuery::Uploads { .. }
+        | IndexQuery::ImportState { .. }
         | IndexQuery::Usage { .. }
         | IndexQuery::StripeStates { .. }
         | IndexQuery::Stripes { .. }
@@ -83,6 +84,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::Encrypt { bucket, key, .. }
         | IndexCommand::Restripe { bucket, key, .. }
         | IndexCommand::PlaceVersion { bucket, key, .. }
+        | IndexCommand::AddImportTombstone { bucket, key }
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
     }

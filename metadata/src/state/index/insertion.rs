@@ -2,7 +2,7 @@
 //! at the place that its id gives.
 
 use super::versions::{self, FoundVersion, ObjectPath, PriorVersions};
-use super::{IndexTxn, reject};
+use super::{IndexTxn, import, reject};
 use crate::state::rows::VersionRow;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::{IndexRejection, NewVersion, Usage};
@@ -41,6 +41,9 @@ impl<'a> Insertion<'a> {
             }
             Self::Placed(attributes) => {
                 let id = attributes.id;
+                if id.foreign.is_some() && import::has_tombstone(txn.table, object)? {
+                    return Ok(Err(IndexRejection::PreconditionFailed));
+                }
                 let existing_version = versions::find(txn.table, object, Some(id.to_ref()))?;
                 if let Some(FoundVersion { row, .. }) = &existing_version {
                     if !id.is_null() || row.attributes.id >= id {

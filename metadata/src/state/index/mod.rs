@@ -28,6 +28,7 @@ pub(super) mod dates;
 mod encrypt;
 mod events;
 mod fence;
+mod import;
 mod insertion;
 mod lifecycle;
 mod list;
@@ -167,6 +168,16 @@ pub fn apply_index(
         ),
         IndexCommand::CountShapes { limit } => shapes::count_next(table, *limit),
         IndexCommand::RecordLifecycle(progress) => lifecycle::record_progress(table, progress),
+        // A delayed duplicate must not remove the tombstones of a later import.
+        IndexCommand::ClearImport { .. } if envelope.config < head.config => {
+            Ok(Err(IndexRejection::StaleConfig {
+                current: head.config,
+            }))
+        }
+        IndexCommand::ClearImport { bucket } => import::clear(table, *bucket),
+        IndexCommand::RecordImport { bucket, progress } => {
+            import::record_progress(table, *bucket, progress)
+        }
         IndexCommand::RemoveEvents {
             target,
             below: end_number,
@@ -485,6 +496,9 @@ fn apply_client_command(
                 ),
             }
         }
+        IndexCommand::AddImportTombstone { bucket, key } => {
+            import::add_tombstone(group, (*bucket, key))
+        }
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }
         | IndexCommand::ClearOverrides { .. }
@@ -494,6 +508,8 @@ fn apply_client_command(
         | IndexCommand::CountShapes { .. }
         | IndexCommand::CountLeavingUsage { .. }
         | IndexCommand::Trim { .. }
+        | IndexCommand::ClearImport { .. }
+        | IndexCommand::RecordImport { .. }
         | IndexCommand::RecordLifecycle(_)
         | IndexCommand::ChangeReplicationQueue { .. }
         | IndexCommand::RemoveEvents { .. } => Ok(Err(malformed(

@@ -2,8 +2,8 @@
 //! bytes.
 
 use super::{
-    events, lifecycle, list, list_versions, outcome, overrides, release, repack, replication,
-    secondary_index, shapes, slots, usage, versions,
+    events, import, lifecycle, list, list_versions, outcome, overrides, release, repack,
+    replication, secondary_index, shapes, slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, GroupHead, ReplacedRow, UploadRow, VersionRow};
@@ -61,6 +61,7 @@ fn bucket_of(query: &IndexQuery) -> Option<BucketId> {
         | IndexQuery::Uploads { bucket, .. }
         | IndexQuery::Parts { bucket, .. }
         | IndexQuery::IsEmpty { bucket }
+        | IndexQuery::ImportState { bucket, .. }
         | IndexQuery::Version { bucket, .. }
         | IndexQuery::VersionSegments { bucket, .. }
         | IndexQuery::ObjectParts { bucket, .. } => Some(*bucket),
@@ -232,6 +233,14 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             *state,
             after.as_deref(),
         )?),
+        IndexQuery::ImportState {
+            bucket,
+            keys,
+            prefixes,
+        } => IndexResponse::ImportState(import::query_state(table, *bucket, keys, prefixes)?),
+        IndexQuery::ImportProgress { bucket } => {
+            IndexResponse::ImportProgress(import::load_progress(table, *bucket)?)
+        }
     })
 }
 

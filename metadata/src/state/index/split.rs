@@ -256,7 +256,7 @@ fn trim_versions(
     )?;
     for (row_key, value) in unowned_rows {
         txn.table.remove(Space::Objects, &row_key);
-        // Skip the rows that only point to a version.
+        // Skip pointers and tombstones.
         let Some((bucket, key)) = keys::parse_version(&row_key) else {
             continue;
         };

@@ -8,6 +8,7 @@ mod config;
 mod events;
 mod garbage;
 mod growth;
+mod import;
 mod lifecycle;
 mod listing;
 mod locations;

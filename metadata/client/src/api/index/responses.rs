@@ -1,6 +1,7 @@
 //! Responses of metadata groups 1..n.
 
 use super::Part;
+use super::import::{ImportProgress, ImportState};
 use super::lifecycle::LifecycleScanProgress;
 use super::repack::RepackPage;
 use super::replication::{BacklogView, TaskPage};
@@ -70,6 +71,8 @@ pub enum IndexResponse {
     Objects(Vec<Option<ObjectView>>),
     ReplicationBacklogs(Vec<BacklogView>),
     ReplicationTasks(TaskPage),
+    ImportState(ImportState),
+    ImportProgress(Option<Box<ImportProgress>>),
 }
 
 /// A page of results, in stripe order.

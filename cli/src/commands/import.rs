@@ -1,0 +1,238 @@
+//! `tenfour import`: starts, watches, verifies and ends the import of a bucket.
+
+mod start;
+
+use super::admin::MasterKeyArguments;
+use super::session::{Session, outln};
+use anyhow::{Context, Result, bail};
+use serde_json::json;
+use start::StartArguments;
+use std::time::Duration;
+use tenfour_access::directory::escape_unprintable;
+use tenfour_daemon::exit::CheckFailed;
+use tenfour_gateway::Gateway;
+use tenfour_kms::KeysConfig;
+use tenfour_rdma::Fabric;
+use tenfour_remote::import::Import;
+use tenfour_remote::import::verify::{Comparison, Problem};
+use tenfour_report::imports::{self, ImportStatus};
+use tenfour_types::BucketName;
+
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Subcommands of `tenfour import`.
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum ImportCommand {
+    /// Start copying a bucket. Clients can use it here as soon as this command returns.
+    ///
+    /// Run it again to change the pace of a running import or, once the copy is done, to retry
+    /// failed keys and copy what the source has received since.
+    Start(Box<StartArguments>),
+    /// Show the progress of imports.
+    Status {
+        /// Show only this bucket.
+        #[arg(long, value_parser = BucketName::new)]
+        bucket: Option<BucketName>,
+        /// Show the progress until the copy is done; exit status 1 if keys failed.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Compare every version at the source with its copy; exit status 1 if any is missing or differs.
+    Verify {
+        /// The bucket in this cluster.
+        #[arg(long, value_parser = BucketName::new)]
+        bucket: BucketName,
+        /// Also read all objects on both sides, and compare their bytes and metadata.
+        #[arg(long)]
+        read_data: bool,
+        #[command(flatten)]
+        master_keys: MasterKeyArguments,
+    },
+    /// Verify that everything has arrived, and cut the link to the source.
+    Finish {
+        /// The bucket in this cluster.
+        #[arg(long, value_parser = BucketName::new)]
+        bucket: BucketName,
+        #[command(flatten)]
+        master_keys: MasterKeyArguments,
+    },
+    /// Cut the link to the source now. What has arrived stays; the rest disappears from the bucket.
+    Cancel {
+        /// The bucket in this cluster.
+        #[arg(long, value_parser = BucketName::new)]
+        bucket: BucketName,
+    },
+}
+
+pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
+    match command {
+        ImportCommand::Start(arguments) => start::run(session, *arguments).await,
+        ImportCommand::Status { bucket, wait } => status(session, bucket.as_ref(), wait).await,
+        ImportCommand::Verify {
+            bucket,
+            read_data,
+            master_keys,
+        } => {
+            let work = async |gateway: &Gateway| {
+                verify(session, &find_import(gateway, &bucket).await?, read_data).await
+            };
+            let comparison = session
+                .with_gateway(Fabric::Auto, master_keys.load(session)?, work)
+                .await?;
+            session.set_result(json!(comparison));
+            if comparison.is_complete() {
+                Ok(())
+            } else {
+                Err(CheckFailed.into())
+            }
+        }
+        ImportCommand::Finish {
+            bucket,
+            master_keys,
+        } => {
+            let work = async |gateway: &Gateway| {
+                finish(session, &find_import(gateway, &bucket).await?).await
+            };
+            session
+                .with_gateway(Fabric::Auto, master_keys.load(session)?, work)
+                .await
+        }
+        ImportCommand::Cancel { bucket } => {
+            let work =
+                async |gateway: &Gateway| Ok(find_import(gateway, &bucket).await?.end().await?);
+            session
+                .with_gateway(Fabric::Auto, KeysConfig::default(), work)
+                .await?;
+            outln!(
+                session,
+                "cancelled the import into {bucket}; the objects that have arrived stay"
+            );
+            Ok(())
+        }
+    }
+}
+
+async fn find_import(gateway: &Gateway, name: &BucketName) -> Result<Import> {
+    let config = gateway.metadata().refresh_config().await?;
+    let import = config
+        .buckets
+        .get(name)
+        .and_then(|bucket| gateway.import(bucket.id));
+    import.with_context(|| format!("the bucket {name} is not being imported"))
+}
+
+async fn status(session: &Session, bucket: Option<&BucketName>, should_wait: bool) -> Result<()> {
+    let metadata = session.metadata().await?;
+    let imports = loop {
+        metadata.refresh_config().await?;
+        let mut imports = imports::fetch(&metadata).await;
+        imports.retain(|import| bucket.is_none_or(|bucket| *bucket == import.bucket));
+        match imports
+            .iter()
+            .find(|import| should_wait && !import.progress.copied.is_done)
+        {
+            Some(import) => {
+                session.progress(|| import.problem().unwrap_or_else(|| import.to_text()));
+            }
+            None => break imports,
+        }
+        tokio::time::sleep(WAIT_POLL_INTERVAL).await;
+    };
+    match bucket {
+        Some(bucket) if imports.is_empty() => bail!("the bucket {bucket} is not being imported"),
+        None if imports.is_empty() => outln!(session, "no bucket is being imported"),
+        _ => imports
+            .iter()
+            .for_each(|import| print_status(session, import)),
+    }
+    session.set_result(
+        json!({ "imports": imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>() }),
+    );
+    if should_wait && imports.iter().any(|import| import.progress.failed_keys > 0) {
+        return Err(CheckFailed.into());
+    }
+    Ok(())
+}
+
+fn print_status(session: &Session, import: &ImportStatus) {
+    let progress = &import.progress;
+    session.print(import.to_text());
+    if let Some(problem) = import.problem() {
+        outln!(session, "  {problem}");
+    }
+    for (key, reason) in &progress.failures {
+        outln!(session, "  {}: {reason}", escape_unprintable(key));
+    }
+    if progress.unverified_versions > 0 {
+        outln!(
+            session,
+            "  {} versions had no checksum or MD5 at the source; `tenfour import verify --read-data` compares their bytes",
+            progress.unverified_versions
+        );
+    }
+    if import.state() == "copied" {
+        outln!(
+            session,
+            "  once no client uses the source, run `tenfour import finish --bucket {}`",
+            import.bucket
+        );
+    }
+}
+
+async fn verify(session: &Session, import: &Import, reads_data: bool) -> Result<Comparison> {
+    let on_progress = |comparison: &Comparison| session.progress(|| summarize(comparison));
+    let comparison = import
+        .verify(reads_data, on_progress)
+        .await
+        .context("failed to compare the bucket with its source")?;
+    for Problem {
+        key,
+        version_id,
+        reason,
+    } in &comparison.problems
+    {
+        outln!(
+            session,
+            "{} (version {version_id}): {reason}",
+            escape_unprintable(key)
+        );
+    }
+    session.print(summarize(&comparison));
+    Ok(comparison)
+}
+
+fn summarize(comparison: &Comparison) -> String {
+    let Comparison {
+        equal,
+        changed_by_clients,
+        missing,
+        different,
+        only_here,
+        ..
+    } = comparison;
+    format!(
+        "{equal} versions equal, {missing} missing, {different} different, {changed_by_clients} deleted or replaced by clients, {only_here} no longer at the source"
+    )
+}
+
+async fn finish(session: &Session, import: &Import) -> Result<()> {
+    let bucket = &import.bucket.name;
+    if !import.progress().await?.copied.is_done {
+        bail!(
+            "the import into {bucket} is still copying; wait with `tenfour import status --wait`"
+        );
+    }
+    let comparison = verify(session, import, false).await?;
+    if !comparison.is_complete() {
+        bail!(
+            "the import into {bucket} is incomplete: run `tenfour import start` again to copy the rest, or `tenfour import cancel` to do without it"
+        );
+    }
+    import.end().await?;
+    outln!(
+        session,
+        "finished the import into {bucket}; the source is no longer used"
+    );
+    session.set_result(json!(comparison));
+    Ok(())
+}

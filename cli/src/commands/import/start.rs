@@ -1,0 +1,247 @@
+//! `tenfour import start`: creates the bucket, copies its settings, and links it to its source.
+
+use crate::commands::admin::{MasterKeyArguments, create_bucket};
+use crate::commands::session::{Session, outln};
+use anyhow::{Context, Result, bail};
+use serde_json::json;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use tenfour_admin::AdminConfig;
+use tenfour_gateway::Gateway;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_ops::requester::root_user;
+use tenfour_ops::{Backend, now_ms};
+use tenfour_rdma::Fabric;
+use tenfour_remote::client::{Endpoint, ListQuery, RemoteClient};
+use tenfour_remote::import::ImportSettings;
+use tenfour_remote::import::settings::{S3Bucket, SettingOutcome, copy_settings};
+use tenfour_remote::remotes::Remote;
+use tenfour_report::units::ByteSize;
+use tenfour_s3::{HttpConfig, Server};
+use tenfour_types::BucketName;
+
+const DEFAULT_CONCURRENCY: u16 = 32;
+
+/// Options of `tenfour import start`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct StartArguments {
+    /// The source: REMOTE/BUCKET, or the URL of a bucket at a remote. Without a bucket, the name is
+    /// that of --bucket. Add the remote first, with `tenfour remote add`.
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// The bucket in this cluster. It is created if it does not exist.
+    #[arg(long, value_parser = BucketName::new)]
+    bucket: BucketName,
+    /// Owner of the bucket, if it is created [default: root].
+    #[arg(long, value_name = "USER")]
+    owner: Option<String>,
+    /// Rate limit of the background copy in bytes per second; 0 is unlimited [default: 0].
+    #[arg(long, value_name = "SIZE")]
+    bandwidth: Option<ByteSize>,
+    /// Number of keys that are copied at once [default: 32].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
+    concurrency: Option<u16>,
+    /// Accept objects whose ETag is not their MD5, as some stores have them. They are counted as
+    /// unverified, unless they have a checksum.
+    #[arg(long)]
+    opaque_etags: bool,
+    #[command(flatten)]
+    master_keys: MasterKeyArguments,
+}
+
+pub(super) async fn run(session: &Session, arguments: StartArguments) -> Result<()> {
+    let keys = arguments.master_keys.load(session)?;
+    session
+        .with_gateway(Fabric::Auto, keys, async |gateway| {
+            start(session, gateway, &arguments).await
+        })
+        .await
+}
+
+async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments) -> Result<()> {
+    let (name, config) = (
+        &arguments.bucket,
+        gateway.metadata().refresh_config().await?,
+    );
+    let (remote, source_name) = resolve_source(&config, &arguments.from, name)?;
+    let client = remote.connect(&Backend::keys(gateway), &config).await?;
+    let source = S3Bucket {
+        client: &client,
+        name: &source_name,
+    };
+    let source_text = format!("{}/{source_name}", remote.name);
+    let is_versioned = probe(source)
+        .await
+        .with_context(|| format!("failed to read the source {source_text}"))?;
+
+    let existing_bucket = config.buckets.get(name);
+    if existing_bucket.is_some() && arguments.owner.is_some() {
+        bail!("the bucket {name} already exists, so --owner cannot apply");
+    }
+    let running_import = existing_bucket.and_then(|bucket| gateway.import(bucket.id));
+    let mut settings = ImportSettings {
+        pass: now_ms(),
+        remote: remote.name,
+        bucket: source_name.clone(),
+        is_versioned,
+        has_opaque_etags: false,
+        bytes_per_second: None,
+        concurrency: DEFAULT_CONCURRENCY,
+    };
+    let mut outcomes = Vec::new();
+    if let Some(import) = &running_import {
+        if import.settings.source() != source_text {
+            bail!(
+                "the bucket {name} is being imported from {}; finish or cancel that import first",
+                import.settings.source()
+            );
+        }
+        if import.settings.is_versioned != is_versioned {
+            bail!(
+                "versioning was enabled at the source during the import; cancel the import, and start it again"
+            );
+        }
+        settings = ImportSettings::clone(&import.settings);
+        settings.pass += u64::from(import.progress().await?.copied.is_done);
+    } else {
+        let existing_settings = existing_bucket
+            .map(|bucket| config.bucket_settings(bucket.id))
+            .unwrap_or_default();
+        if existing_bucket.is_none() {
+            create_bucket(gateway, name, arguments.owner.as_deref()).await?;
+        }
+        outcomes = import_settings(gateway, source, name, &existing_settings)
+            .await
+            .context("failed to copy the bucket's settings; the import has not started")?;
+    }
+    settings.has_opaque_etags |= arguments.opaque_etags;
+    settings.concurrency = arguments.concurrency.unwrap_or(settings.concurrency);
+    if let Some(ByteSize(rate)) = arguments.bandwidth {
+        settings.bytes_per_second = (rate > 0).then_some(rate);
+    }
+    let config = gateway.metadata().refresh_config().await?;
+    let import = config
+        .buckets
+        .get(name)
+        .and_then(|bucket| gateway.import_with(bucket.id, settings));
+    import
+        .with_context(|| format!("the bucket {name} was deleted"))?
+        .start()
+        .await?;
+
+    for SettingOutcome { name, problem } in &outcomes {
+        match problem {
+            None => outln!(session, "setting {name}: copied"),
+            Some(problem) => outln!(session, "setting {name}: NOT copied: {problem}"),
+        }
+    }
+    if running_import.is_some() {
+        outln!(session, "the import of {source_text} into {name} continues");
+    } else {
+        outln!(
+            session,
+            "object ACLs and unfinished multipart uploads are not imported"
+        );
+        outln!(
+            session,
+            "importing {source_text} into {name}; clients can use the bucket now. See `tenfour import status`"
+        );
+    }
+    session.set_result(
+        json!({ "bucket": name.as_str(), "source": source_text, "settings": outcomes }),
+    );
+    Ok(())
+}
+
+/// Returns the remote and the bucket that `--from` names. A URL never adds an address: it only
+/// selects a remote.
+fn resolve_source(
+    config: &Config,
+    from: &str,
+    default_bucket: &BucketName,
+) -> Result<(Remote, String)> {
+    let mut candidates = Remote::list(config).into_iter().filter_map(|remote| {
+        let path = [&remote.name, &remote.endpoint.url]
+            .into_iter()
+            .find_map(|prefix| {
+                from.strip_prefix(prefix.as_str())
+                    .filter(|path| path.is_empty() || path.starts_with('/'))
+            })?;
+        Some((remote, path.trim_matches('/')))
+    });
+    let Some((remote, bucket)) = candidates.next() else {
+        bail!("--from names no configured remote: add it with `tenfour remote add`");
+    };
+    if candidates.next().is_some() {
+        bail!("several remotes have this URL: use --from REMOTE/BUCKET");
+    }
+    if !bucket
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+    {
+        bail!(
+            "--from must name a whole bucket, as in {}/BUCKET",
+            remote.name
+        );
+    }
+    let bucket = if bucket.is_empty() {
+        default_bucket.as_str()
+    } else {
+        bucket
+    };
+    Ok((remote, bucket.to_owned()))
+}
+
+/// Checks that the source can be listed. Returns whether it has versions.
+async fn probe(source: S3Bucket<'_>) -> Result<bool> {
+    let with_versions = source.is_versioned().await?;
+    source
+        .client
+        .list(
+            source.name,
+            &ListQuery {
+                with_versions,
+                limit: 1,
+                ..ListQuery::default()
+            },
+        )
+        .await?;
+    Ok(with_versions)
+}
+
+/// Copies the settings through an S3 server that listens on loopback for the duration of the call.
+async fn import_settings(
+    gateway: &Gateway,
+    source: S3Bucket<'_>,
+    name: &BucketName,
+    existing_settings: &BucketSettings,
+) -> Result<Vec<SettingOutcome>> {
+    let config = gateway.metadata().refresh_config().await?;
+    let root = root_user(&config).context("the cluster has no root user")?;
+    let http_config = HttpConfig {
+        listen: (Ipv4Addr::LOCALHOST, 0).into(),
+        ..HttpConfig::default()
+    };
+    let region = http_config.region.clone();
+    let server = Server::bind(
+        Arc::new(gateway.clone()),
+        http_config,
+        &AdminConfig::default(),
+    )
+    .await?;
+    let endpoint = Endpoint::new(
+        &format!("http://{}", server.local_addr()),
+        &region,
+        &root.access_key,
+    )?;
+    let client = RemoteClient::new(endpoint, &root.secret_key)?;
+    let target = S3Bucket {
+        client: &client,
+        name: name.as_str(),
+    };
+    tokio::select! {
+        outcomes = copy_settings(source, target, existing_settings) => Ok(outcomes?),
+        () = server.run(std::future::pending()) => bail!("the temporary S3 server stopped"),
+    }
+}

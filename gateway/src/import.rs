@@ -1,0 +1,43 @@
+//! Connects the data path to imports ([`tenfour_remote::import`]). A bucket without an import pays
+//! one lookup in its settings on a miss, a listing or a conditional change, and nothing on a hit.
+
+use crate::gateway::Gateway;
+use std::sync::Arc;
+use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
+use tenfour_ops::transfer::{AccessError, Authorize};
+use tenfour_remote::import::{Import, ImportSettings};
+use tenfour_types::BucketId;
+
+impl Gateway {
+    /// Returns the bucket's import, according to the cached configuration.
+    pub fn import(&self, bucket: BucketId) -> Option<Import> {
+        self.import_with(
+            bucket,
+            ImportSettings::for_bucket(&self.metadata().config(), bucket)?,
+        )
+    }
+
+    /// Returns an import with these settings, which need not be stored yet.
+    pub fn import_with(&self, bucket: BucketId, settings: ImportSettings) -> Option<Import> {
+        Some(Import {
+            backend: Arc::new(self.clone()),
+            metadata: self.metadata().clone(),
+            shared: self.shared.imports.clone(),
+            bucket: self.metadata().config().bucket_by_id(bucket)?.clone(),
+            settings: Arc::new(settings),
+        })
+    }
+
+    /// Returns the import of a request's bucket. Call it after a miss: the lookup has brought the
+    /// cached configuration up to date.
+    pub(crate) fn import_for(
+        &self,
+        authorizer: &dyn Authorize,
+    ) -> Result<Option<Import>, AccessError> {
+        let config = self.metadata().config();
+        if config.buckets_with_document(IMPORT_DOCUMENT).is_empty() {
+            return Ok(None);
+        }
+        Ok(self.import(authorizer.check(&config)?.id))
+    }
+}

@@ -1,0 +1,63 @@
+//! The state of a bucket's import from another store.
+
+use serde::{Deserialize, Serialize};
+use tenfour_types::{MetaGroupId, VersionId};
+
+/// The bucket setting that exists while a bucket is imported.
+pub const IMPORT_DOCUMENT: &str = "import";
+/// The group that stores the progress of all imports. Checkpoints in group 0 would change the config
+/// version, and make every gateway authorize its requests again.
+pub const IMPORT_PROGRESS_GROUP: MetaGroupId = MetaGroupId(1);
+
+/// What this cluster knows about a key of a bucket that is being imported.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImportedKey {
+    /// Whether the key has a tombstone, after which the source's versions no longer count.
+    pub has_tombstone: bool,
+    /// Whether the key has any version or delete marker here.
+    pub has_versions: bool,
+    pub null_version: Option<VersionId>,
+}
+
+/// The response to an `ImportState` query, in the order of the query.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImportState {
+    pub keys: Vec<ImportedKey>,
+    /// For each prefix, whether a key under it has a tombstone or a noncurrent version.
+    pub has_deletions: Vec<bool>,
+}
+
+/// A checkpoint of an import's background copy, from which any gateway can resume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImportProgress {
+    /// Identifies the pass over the source; later passes have higher numbers.
+    pub pass: u64,
+    /// `REMOTE/BUCKET`.
+    pub source: String,
+    /// Milliseconds since the Unix epoch.
+    pub updated_ms: u64,
+    /// The scan that counts the source's versions, for the estimate of the remaining time.
+    pub counted: ImportScan,
+    /// The scan that copies them. It includes versions that were already here, or that failed.
+    pub copied: ImportScan,
+    /// Recent rates.
+    pub versions_per_second: u64,
+    pub bytes_per_second: u64,
+    /// Versions for which the source had neither a checksum nor an MD5 to compare with.
+    pub unverified_versions: u64,
+    pub failed_keys: u64,
+    /// The first failed keys, with the reasons.
+    pub failures: Vec<(String, String)>,
+    /// Why the copy is interrupted; empty if it is not.
+    pub error: String,
+}
+
+/// The position of a scan over the source's keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImportScan {
+    /// The scan is complete up to and including this key.
+    pub last_key: Option<String>,
+    pub is_done: bool,
+    pub versions: u64,
+    pub bytes: u64,
+}

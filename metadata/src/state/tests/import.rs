@@ -1,0 +1,184 @@
+//! Tests of versions that keep another store's identity, and of imports' tombstones.
+
+use super::{BUCKET, Replica, delete_command, etag, id, key, put_command};
+use crate::state::is_usage_consistent;
+use crate::table::Space;
+use tenfour_metadata_client::api::index::{
+    DeleteConditions, IndexCommand, IndexDone, IndexQuery, IndexRejection, IndexReply,
+    IndexResponse, NewVersion, Precondition, VersionListEntry, VersionsRequest,
+};
+use tenfour_types::{Attributes, ForeignId, VersionId, VersionRef, Versioning};
+
+const DUPLICATE: IndexReply = Err(IndexRejection::PreconditionFailed);
+
+/// The versions of the key `k`.
+struct KeyHistory {
+    replica: Replica,
+    sequence: u64,
+}
+
+fn imported(order: u64) -> VersionId {
+    VersionId::imported(order, format!("foreign-version-{order}").parse().unwrap())
+}
+
+impl KeyHistory {
+    fn new() -> Self {
+        Self {
+            replica: Replica::new(),
+            sequence: 0,
+        }
+    }
+
+    fn run(&mut self, command: IndexCommand) -> IndexReply {
+        let reply = self.replica.run(id(1, self.sequence), command);
+        self.sequence += 1;
+        reply
+    }
+
+    fn put(&mut self) -> IndexCommand {
+        put_command(id(1, self.sequence), "k", 10, etag(1), Precondition::None)
+    }
+
+    fn place(&mut self, version_id: VersionId) -> IndexReply {
+        let IndexCommand::PutObject {
+            bucket,
+            key,
+            manifest,
+            stripes,
+            ..
+        } = self.put()
+        else {
+            unreachable!()
+        };
+        let attributes = Attributes {
+            id: version_id,
+            ..Attributes::default()
+        };
+        self.run(IndexCommand::PlaceVersion {
+            bucket,
+            key,
+            manifest,
+            stripes,
+            attributes,
+        })
+    }
+
+    /// Deletes a version, or adds a delete marker.
+    fn delete(&mut self, version: Option<VersionRef>) -> Option<VersionId> {
+        let marker = NewVersion {
+            versioning: Versioning::Enabled,
+            nonce: 7,
+            ..NewVersion::default()
+        };
+        let command = IndexCommand::DeleteVersion {
+            bucket: BUCKET,
+            key: key("k"),
+            version,
+            conditions: DeleteConditions::default(),
+            marker,
+            deleted_ms: 0,
+            bypass_governance: false,
+        };
+        match self.run(command) {
+            Ok(IndexDone::VersionDeleted { id, .. }) => id,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Lists one version at a time, with the ids that clients see as markers.
+    fn ids(&self) -> Vec<VersionId> {
+        let mut ids: Vec<VersionId> = Vec::new();
+        loop {
+            let after = ids
+                .last()
+                .map(|id| ("k".to_owned(), Some(id.to_string().parse().unwrap())));
+            let request = VersionsRequest {
+                bucket: BUCKET,
+                prefix: String::new(),
+                delimiter: None,
+                after,
+                limit: 1,
+                with_tags: false,
+            };
+            let IndexResponse::Versions(page) = self.replica.query(&IndexQuery::Versions(request))
+            else {
+                unreachable!()
+            };
+            let Some(VersionListEntry::Version(entry)) = page.entries.first() else {
+                return ids;
+            };
+            assert_eq!(entry.is_latest, ids.is_empty());
+            ids.push(entry.attributes.id);
+        }
+    }
+}
+
+#[test]
+fn copies_take_their_place_in_any_order_and_only_once() {
+    for orders in [[1, 2, 3], [3, 2, 1], [2, 3, 1], [1, 3, 2]] {
+        let mut history = KeyHistory::new();
+        history.replica.count_usage(100);
+        for order in orders {
+            assert_eq!(
+                history.place(imported(order)),
+                Ok(IndexDone::Version(imported(order)))
+            );
+        }
+        assert_eq!(
+            orders.map(|order| history.place(imported(order))),
+            [DUPLICATE, DUPLICATE, DUPLICATE]
+        );
+        assert_eq!(history.ids(), [3, 2, 1].map(imported));
+        assert!(is_usage_consistent(&history.replica.table).unwrap());
+        for order in orders {
+            assert_eq!(
+                history.delete(Some(imported(order).to_ref())),
+                Some(imported(order))
+            );
+        }
+        assert_eq!(history.replica.row_count(Space::Objects), 0);
+    }
+}
+
+#[test]
+fn clients_delete_marker_stays_above_versions_that_arrive_later() {
+    let mut history = KeyHistory::new();
+    let marker = history.delete(None).unwrap();
+    history.place(imported(u64::MAX)).unwrap();
+    assert_eq!(history.ids(), [marker, imported(u64::MAX)]);
+    assert_eq!(history.replica.object("k"), None);
+}
+
+#[test]
+fn null_version_replaces_only_an_older_imported_one() {
+    let (mut history, null_version) = (KeyHistory::new(), |order| {
+        VersionId::imported(order, ForeignId::NULL)
+    });
+    history.place(null_version(5)).unwrap();
+    assert_eq!(history.place(null_version(4)), DUPLICATE);
+    history.place(null_version(6)).unwrap();
+    assert_eq!(history.ids(), [null_version(6)]);
+    let put = history.put();
+    history.run(put).unwrap();
+    assert_eq!(history.place(null_version(7)), DUPLICATE);
+}
+
+#[test]
+fn tombstone_keeps_a_key_deleted_until_it_is_cleared() {
+    let mut history = KeyHistory::new();
+    history
+        .run(IndexCommand::AddImportTombstone {
+            bucket: BUCKET,
+            key: key("k"),
+        })
+        .unwrap();
+    history.run(delete_command("k")).unwrap();
+    assert_eq!(history.place(imported(1)), DUPLICATE);
+    for existed in [true, false] {
+        assert_eq!(
+            history.run(IndexCommand::ClearImport { bucket: BUCKET }),
+            Ok(IndexDone::Deleted { existed })
+        );
+    }
+    assert_eq!(history.replica.row_count(Space::Objects), 0);
+}

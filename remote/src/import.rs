@@ -1,0 +1,287 @@
+//! Imports a bucket from a remote while clients use it here.
+//!
+//! `job` copies all keys in the background. Until the import ends, `read` and `list` add what has
+//! not arrived to the responses, and `write` fetches what a change depends on.
+//!
+//! Invariant: a key's versions are copied newest first, and are older than every version that a
+//! client wrote. If a key has any version here, its current version is therefore here too, and a hit
+//! needs no request to the source. Before a version is deleted permanently, the key's whole history
+//! is fetched and the key gets a tombstone, so nothing that was deleted can arrive later.
+
+mod control;
+mod copy;
+mod history;
+mod job;
+mod list;
+mod pace;
+mod pull;
+mod read;
+pub mod settings;
+pub mod verify;
+mod write;
+
+pub use write::Dependency;
+
+use crate::client::{RemoteClient, RemoteError};
+use crate::remotes::Clients;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, ImportState, ImportedKey};
+use tenfour_metadata_client::api::{Bucket, Config, IndexQuery, IndexResponse, ObjectView};
+use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
+use tenfour_ops::{Backend, GroupSelector, OpError};
+use tenfour_types::limits::LIST_KEYS_MAX;
+use tenfour_types::{BucketId, MetaGroupId, ObjectKey, VersionId, VersionRef};
+use thiserror::Error;
+use tokio::sync::{Semaphore, watch};
+
+/// Maximum number of copies that requests of one gateway wait for.
+const DEMAND_PULLS_MAX: usize = 64;
+/// Maximum number of large objects that one gateway copies ahead of the job because they were read.
+const EARLY_PULLS_MAX: usize = 4;
+
+/// The bucket setting [`IMPORT_DOCUMENT`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ImportSettings {
+    /// The number of the current pass over the source.
+    pub pass: u64,
+    pub remote: String,
+    /// The bucket at the remote.
+    pub bucket: String,
+    /// Whether the source has ever had versioning enabled.
+    pub is_versioned: bool,
+    /// Whether the source's ETags are known not to be MD5s.
+    pub has_opaque_etags: bool,
+    /// Rate limit of the background copy.
+    pub bytes_per_second: Option<u64>,
+    /// Number of keys that the background copy works on at once.
+    pub concurrency: u16,
+}
+
+impl ImportSettings {
+    pub fn for_bucket(config: &Config, bucket: BucketId) -> Option<Self> {
+        serde_json::from_str(
+            config
+                .settings
+                .get(&bucket)?
+                .documents
+                .get(IMPORT_DOCUMENT)?,
+        )
+        .ok()
+    }
+
+    /// Returns `REMOTE/BUCKET`.
+    pub fn source(&self) -> String {
+        format!("{}/{}", self.remote, self.bucket)
+    }
+}
+
+#[derive(Debug, Clone, Error)]
+pub enum ImportError {
+    #[error(transparent)]
+    Source(#[from] RemoteError),
+    #[error(transparent)]
+    Local(#[from] OpError),
+    /// The version cannot be stored here, or its data does not match its checksums.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("the object is still being copied")]
+    InProgress,
+}
+
+impl From<MetadataError> for ImportError {
+    fn from(error: MetadataError) -> Self {
+        Self::Local(error.into())
+    }
+}
+
+impl From<ImportError> for AccessError {
+    /// Clients see a 503 whatever the cause. A 404 would look like a deletion to tools that
+    /// synchronize, and the remote's error text is for operators.
+    fn from(error: ImportError) -> Self {
+        Self::ImportSource(match error {
+            ImportError::Source(RemoteError::Status { status, .. }) => {
+                format!("the source responded with status {status}")
+            }
+            ImportError::Source(_) => "the source is unavailable".to_owned(),
+            error => error.to_string(),
+        })
+    }
+}
+
+/// The state that a gateway's imports share.
+pub struct Imports {
+    clients: Clients,
+    /// The versions being copied. Each channel closes when its copy ends.
+    copies: Mutex<HashMap<(BucketId, ObjectKey, VersionId), watch::Receiver<()>>>,
+    demand_pulls: Arc<Semaphore>,
+    early_pulls: Arc<Semaphore>,
+}
+
+impl Default for Imports {
+    fn default() -> Self {
+        Self {
+            clients: Clients::default(),
+            copies: Mutex::default(),
+            demand_pulls: Arc::new(Semaphore::new(DEMAND_PULLS_MAX)),
+            early_pulls: Arc::new(Semaphore::new(EARLY_PULLS_MAX)),
+        }
+    }
+}
+
+/// The import of one bucket, as seen by one gateway.
+#[derive(Clone)]
+pub struct Import {
+    pub backend: Arc<dyn Backend>,
+    pub metadata: Metadata,
+    pub shared: Arc<Imports>,
+    pub bucket: Bucket,
+    pub settings: Arc<ImportSettings>,
+}
+
+/// Authorizes the import's own writes. Once its end is acknowledged, none of them can commit.
+impl Authorize for Import {
+    fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
+        let is_importing = config
+            .bucket_settings(self.bucket.id)
+            .documents
+            .contains_key(IMPORT_DOCUMENT);
+        is_importing
+            .then(|| self.bucket.clone())
+            .ok_or_else(|| AccessError::ImportSource("the import has just ended".to_owned()))
+    }
+}
+
+/// Authorizes the cleanup of a bucket, which continues after the import has ended.
+struct CleanupAccess<'a>(&'a Bucket);
+
+impl Authorize for CleanupAccess<'_> {
+    fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
+        Ok(self.0.clone())
+    }
+}
+
+impl Import {
+    async fn client(&self) -> Result<Arc<RemoteClient>, RemoteError> {
+        self.shared
+            .clients
+            .get(
+                &self.backend.keys(),
+                &self.backend.config(),
+                &self.settings.remote,
+            )
+            .await
+    }
+
+    async fn key_state(&self, key: &ObjectKey) -> Result<ImportedKey, ImportError> {
+        let state = self.state(std::slice::from_ref(key), &[]).await?;
+        Ok(state.keys.first().copied().unwrap_or_default())
+    }
+
+    /// Returns the state of keys and prefixes, with one query for each group and 1,000 entries.
+    async fn state(
+        &self,
+        keys: &[ObjectKey],
+        prefixes: &[String],
+    ) -> Result<ImportState, ImportError> {
+        let (groups, bucket) = (self.metadata.index_groups(), self.bucket.id);
+        let mut key_indexes: BTreeMap<MetaGroupId, Vec<usize>> = BTreeMap::new();
+        for (index, key) in keys.iter().enumerate() {
+            key_indexes
+                .entry(self.metadata.group_of(bucket, key))
+                .or_default()
+                .push(index);
+        }
+        // Each query, with the indexes of its keys and the index of its first prefix.
+        let mut queries = Vec::new();
+        for (group, indexes) in &key_indexes {
+            for indexes in indexes.chunks(LIST_KEYS_MAX) {
+                let keys = indexes.iter().map(|index| keys[*index].clone()).collect();
+                queries.push((
+                    *group,
+                    IndexQuery::ImportState {
+                        bucket,
+                        keys,
+                        prefixes: Vec::new(),
+                    },
+                    indexes.to_vec(),
+                    0,
+                ));
+            }
+        }
+        for (number, prefixes) in prefixes.chunks(LIST_KEYS_MAX).enumerate() {
+            let query = IndexQuery::ImportState {
+                bucket,
+                keys: Vec::new(),
+                prefixes: prefixes.to_vec(),
+            };
+            queries.extend(
+                groups
+                    .iter()
+                    .map(|group| (*group, query.clone(), Vec::new(), number * LIST_KEYS_MAX)),
+            );
+        }
+        let responses: Vec<_> = queries
+            .iter()
+            .map(|(group, query, ..)| self.query(GroupSelector::Id(*group), query.clone()))
+            .collect();
+        let responses = futures::future::try_join_all(responses).await?;
+        if self.metadata.index_groups() != groups {
+            return Err(MetadataError::GroupSplit.into());
+        }
+        let mut state = ImportState {
+            keys: vec![ImportedKey::default(); keys.len()],
+            has_deletions: vec![false; prefixes.len()],
+        };
+        for ((_, _, indexes, first_prefix), response) in queries.into_iter().zip(responses) {
+            let IndexResponse::ImportState(group_state) = response else {
+                return Err(OpError::unexpected("ImportState").into());
+            };
+            for (index, key_state) in indexes.into_iter().zip(group_state.keys) {
+                state.keys[index] = key_state;
+            }
+            for (in_any_group, in_group) in state
+                .has_deletions
+                .iter_mut()
+                .skip(first_prefix)
+                .zip(group_state.has_deletions)
+            {
+                *in_any_group |= in_group;
+            }
+        }
+        Ok(state)
+    }
+
+    /// Looks up a version or delete marker here, without the source.
+    async fn find_local(
+        &self,
+        key: &ObjectKey,
+        version: VersionRef,
+    ) -> Result<Option<ObjectView>, OpError> {
+        let query = IndexQuery::Version {
+            bucket: self.bucket.id,
+            key: key.clone(),
+            version: Some(version),
+            range: None,
+            part: None,
+        };
+        match self.query(GroupSelector::ForKey(key), query).await? {
+            IndexResponse::Object(view) => Ok(view),
+            _ => Err(OpError::unexpected("Version")),
+        }
+    }
+
+    /// Fails if the import has ended, because its tombstones may be gone by then.
+    async fn query(
+        &self,
+        group: GroupSelector<'_>,
+        query: IndexQuery,
+    ) -> Result<IndexResponse, OpError> {
+        self.backend
+            .query(self, group, &|_: &AuthorizedBucket| query.clone())
+            .await
+    }
+}

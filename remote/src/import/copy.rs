@@ -1,0 +1,583 @@
+//! Copies one version from the source, and verifies it before it is committed.
+//!
+//! A multipart object is copied part by part, so that it keeps its part boundaries and its ETag can
+//! be recomputed. A crash leaves an upload behind, which `Import::abort_uploads` removes.
+
+use super::history::SourceVersion;
+use super::pace::Pace;
+use super::{CleanupAccess, Import, ImportError};
+use crate::client::{Method, ObjectHead, RemoteClient, RemoteError, Request, Response};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
+use tenfour_ops::checksum::{self, Hashers};
+use tenfour_ops::encryption::WriteEncryption;
+use tenfour_ops::identity::VersionIdentity;
+use tenfour_ops::transfer::{
+    AuthorizedBucket, BodySummary, ComputedDigests, Destination, PutResult, Source, SourceError,
+    WriteError,
+};
+use tenfour_ops::{OpError, attributes, now_ms};
+use tenfour_types::limits::{HEADERS_BYTES_MAX, PARTS_MAX, PUT_BYTES_MAX};
+use tenfour_types::{
+    Attributes, Body, Checksum, ChecksumKind, ETag, Headers, Manifest, ObjectKey, PartRef, UploadId,
+};
+
+/// Number of parts of one object that are copied at once.
+const CONCURRENT_PARTS: usize = 4;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CopyOutcome {
+    /// The data matches a checksum or the ETag, or there was nothing to copy.
+    Verified,
+    /// Only the size could be compared.
+    Unverified,
+}
+
+/// One version at the source.
+pub(super) struct Original<'a> {
+    pub(super) import: &'a Import,
+    pub(super) client: &'a RemoteClient,
+    pub(super) key: &'a ObjectKey,
+    pub(super) version: SourceVersion,
+}
+
+impl Original<'_> {
+    fn version_id(&self) -> Option<String> {
+        self.import
+            .settings
+            .is_versioned
+            .then(|| self.version.id.to_string())
+    }
+
+    /// Starts a GET or HEAD, which fails if the object has changed since it was listed.
+    pub(super) fn request(&self, method: Method) -> Request<'_> {
+        let request = self
+            .client
+            .request(method, &self.import.settings.bucket, self.key.as_str())
+            .optional_query("versionId", self.version_id().as_deref())
+            .header("x-amz-checksum-mode", "ENABLED");
+        match self.version.etag {
+            Some(etag) => request.header("if-match", &format!("\"{etag}\"")),
+            None => request,
+        }
+    }
+
+    /// Fetches the tags, if the object has any.
+    pub(super) async fn add_tags(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
+        if head.has_tags {
+            let (bucket, version_id) = (&self.import.settings.bucket, self.version_id());
+            head.attributes.tags = self
+                .client
+                .tags(bucket, self.key.as_str(), version_id.as_deref())
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the version. Succeeds too if it is already here, or its key has a tombstone.
+    pub(super) async fn copy(&self, pace: &Pace) -> Result<CopyOutcome, ImportError> {
+        let result = match self.version.etag.and_then(|etag| etag.parts) {
+            _ if self.version.is_marker => {
+                self.identity()
+                    .place_marker(&*self.import.backend, self.import, self.key)
+                    .await?;
+                Ok(CopyOutcome::Verified)
+            }
+            Some(part_count) if self.has_parts(part_count).await? => {
+                self.copy_parts(part_count, pace).await
+            }
+            _ => self.copy_whole(pace).await,
+        };
+        match result {
+            Err(ImportError::Local(
+                OpError::PreconditionFailed | OpError::Write(WriteError::PreconditionFailed),
+            )) => Ok(CopyOutcome::Verified),
+            result => result,
+        }
+    }
+
+    /// Whether the source serves the parts. Some stores ignore `partNumber`, and some keep a
+    /// multipart ETag on a copy that has no parts.
+    async fn has_parts(&self, part_count: u32) -> Result<bool, RemoteError> {
+        if part_count == 1 || part_count > PARTS_MAX {
+            return Ok(part_count == 1);
+        }
+        let response = self
+            .request(Method::HEAD)
+            .query("partNumber", "1")
+            .send()
+            .await?;
+        Ok(content_length(&response)? < self.version.size)
+    }
+
+    fn identity(&self) -> VersionIdentity {
+        let SourceVersion {
+            id,
+            etag,
+            modified_ms,
+            replaced_ms,
+            ..
+        } = self.version;
+        VersionIdentity {
+            id,
+            modified_ms,
+            replaced_ms,
+            etag,
+            checksums: None,
+        }
+    }
+
+    /// Returns the headers to store, with all attributes and the identity, and their encryption.
+    async fn prepare(
+        &self,
+        head: &mut ObjectHead,
+    ) -> Result<(Headers, WriteEncryption), ImportError> {
+        self.add_tags(head).await?;
+        let mut headers = attributes::join(head.headers.clone(), &head.attributes);
+        if headers.bytes() > HEADERS_BYTES_MAX {
+            return Err(ImportError::Rejected(format!(
+                "its metadata and tags exceed {HEADERS_BYTES_MAX} bytes"
+            )));
+        }
+        attributes::parse_attributes(&headers)
+            .map_err(|error| ImportError::Rejected(error.message().to_owned()))?;
+        let encryption = WriteEncryption::for_copy(
+            &*self.import.backend,
+            &self.import.bucket.name,
+            head.is_encrypted,
+        )
+        .await?;
+        encryption.add_to_headers(&mut headers);
+        self.identity().add_to_headers(&mut headers);
+        Ok((headers, encryption))
+    }
+
+    fn expectation(&self, head: &ObjectHead) -> Expectation {
+        Expectation {
+            etag: self.version.etag,
+            is_etag_md5: !head.is_encrypted && !self.import.settings.has_opaque_etags,
+            checksums: head.checksums.clone(),
+        }
+    }
+
+    async fn copy_whole(&self, pace: &Pace) -> Result<CopyOutcome, ImportError> {
+        if self.version.size > PUT_BYTES_MAX {
+            return Err(ImportError::Rejected(
+                "it is larger than 5 GiB and has no parts; upload it again in parts".to_owned(),
+            ));
+        }
+        let _permit = pace.admit(self.version.size).await;
+        let response = self.request(Method::GET).send().await?;
+        let mut head = ObjectHead::parse(&response)?;
+        let (headers, encryption) = self.prepare(&mut head).await?;
+        let expectation = self.expectation(&head);
+        let mut download = Download::new(
+            response,
+            self.version.size,
+            expectation.checksum_kinds(),
+            pace,
+        );
+        download.expectation = Some(expectation);
+        let destination = Destination::Object {
+            key: self.key.clone(),
+            headers,
+            precondition: Precondition::None,
+        };
+        self.store(&encryption, destination, &mut download).await?;
+        Ok(download.outcome)
+    }
+
+    async fn store(
+        &self,
+        encryption: &WriteEncryption,
+        destination: Destination,
+        download: &mut Download<'_>,
+    ) -> Result<PutResult, ImportError> {
+        let result = encryption
+            .store(&*self.import.backend, self.import, destination, download)
+            .await;
+        result.map_err(|error| {
+            download
+                .error
+                .take()
+                .unwrap_or_else(|| OpError::from(error).into())
+        })
+    }
+
+    async fn copy_parts(&self, part_count: u32, pace: &Pace) -> Result<CopyOutcome, ImportError> {
+        let mut head = ObjectHead::parse(&self.request(Method::HEAD).send().await?)?;
+        let (headers, encryption) = self.prepare(&mut head).await?;
+        let upload = Mutex::new(None);
+        let create_upload = |bucket: &AuthorizedBucket, command_id| {
+            *upload.lock() = Some(UploadId(command_id));
+            IndexCommand::CreateUpload {
+                bucket: bucket.id,
+                key: self.key.clone(),
+                headers: headers.clone(),
+                checksum: None,
+                created_ms: now_ms(),
+            }
+        };
+        self.import
+            .backend
+            .commit(self.import, self.key, &create_upload)
+            .await?;
+        let upload = upload
+            .into_inner()
+            .ok_or_else(|| OpError::unexpected("CreateUpload"))?;
+        let expectation = self.expectation(&head);
+        let result = async {
+            let parts: Vec<_> = futures::stream::iter(1..=part_count)
+                .map(|number| {
+                    self.copy_part(
+                        (upload, number, part_count),
+                        &encryption,
+                        expectation.checksum_kinds(),
+                        pace,
+                    )
+                })
+                .buffered(CONCURRENT_PARTS)
+                .try_collect()
+                .await?;
+            self.complete(upload, &parts, headers, &encryption, &expectation)
+                .await
+        }
+        .await;
+        if result.is_err()
+            && let Err(error) = self.import.abort_upload(self.key, upload).await
+        {
+            tracing::debug!(%error, "failed to abort an import's upload; it is aborted when the import ends");
+        }
+        result
+    }
+
+    async fn copy_part(
+        &self,
+        (upload, number, part_count): (UploadId, u32, u32),
+        encryption: &WriteEncryption,
+        checksum_kinds: Vec<ChecksumKind>,
+        pace: &Pace,
+    ) -> Result<(PartRef, BodySummary), ImportError> {
+        let _permit = pace.admit(self.version.size / u64::from(part_count)).await;
+        let response = self
+            .request(Method::GET)
+            .query("partNumber", &number.to_string())
+            .send()
+            .await?;
+        let bytes = content_length(&response)?;
+        let destination = Destination::Part {
+            key: self.key.clone(),
+            upload,
+            number,
+        };
+        let mut download = Download::new(response, bytes, checksum_kinds, pace);
+        let result = self.store(encryption, destination, &mut download).await?;
+        Ok((
+            PartRef {
+                number,
+                version: result.version,
+                bytes,
+            },
+            result.summary,
+        ))
+    }
+
+    async fn complete(
+        &self,
+        upload: UploadId,
+        parts: &[(PartRef, BodySummary)],
+        headers: Headers,
+        encryption: &WriteEncryption,
+        expectation: &Expectation,
+    ) -> Result<CopyOutcome, ImportError> {
+        if parts.iter().map(|(part, _)| part.bytes).sum::<u64>() != self.version.size {
+            return Err(ImportError::Rejected(
+                "the sizes of its parts do not add up to its size".to_owned(),
+            ));
+        }
+        let etag = checksum::multipart_etag(parts.iter().map(|(_, summary)| summary.etag));
+        // Not every store says whether a checksum is composite, so both kinds are computed.
+        let mut candidates = Vec::new();
+        for kind in expectation.checksum_kinds() {
+            let part_checksums: Vec<_> = parts
+                .iter()
+                .map(|(part, summary)| {
+                    (
+                        part.bytes,
+                        summary
+                            .checksums
+                            .iter()
+                            .find(|checksum| checksum.kind == kind),
+                    )
+                })
+                .collect();
+            if checksum::is_combinable(kind) {
+                candidates.extend(checksum::from_parts(kind, true, &part_checksums));
+            }
+            candidates.extend(checksum::from_parts(kind, false, &part_checksums));
+        }
+        let (checksums, outcome) = expectation.verify(etag, candidates)?;
+        let (headers, attributes): (Headers, Attributes) = attributes::split(headers);
+        let place_version = |bucket: &AuthorizedBucket, version| {
+            let body = Body::Parts {
+                upload,
+                parts: parts.iter().map(|(part, _)| *part).collect(),
+            };
+            let SourceVersion {
+                size, modified_ms, ..
+            } = self.version;
+            let manifest = Manifest {
+                version,
+                size,
+                etag,
+                modified_ms,
+                checksums: checksums.clone(),
+                headers: headers.clone(),
+                body,
+            };
+            self.identity().to_command(
+                bucket,
+                self.key.clone(),
+                manifest,
+                attributes.clone(),
+                Vec::new(),
+            )
+        };
+        self.import
+            .backend
+            .commit(&encryption.guard(self.import), self.key, &place_version)
+            .await?;
+        Ok(outcome)
+    }
+}
+
+impl Import {
+    pub(super) async fn abort_upload(
+        &self,
+        key: &ObjectKey,
+        upload: UploadId,
+    ) -> Result<(), OpError> {
+        let abort = |bucket: &AuthorizedBucket, _| IndexCommand::AbortUpload {
+            bucket: bucket.id,
+            key: key.clone(),
+            upload,
+        };
+        match self
+            .backend
+            .commit(&CleanupAccess(&self.bucket), key, &abort)
+            .await
+        {
+            Ok(_) | Err(OpError::NoSuchUpload) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn content_length(response: &Response) -> Result<u64, RemoteError> {
+    let length = response
+        .header("content-length")
+        .and_then(|length| length.parse().ok());
+    length.ok_or_else(|| RemoteError::InvalidResponse("there is no Content-Length".to_owned()))
+}
+
+/// What the source says about an object's data.
+struct Expectation {
+    etag: Option<ETag>,
+    /// Whether a different MD5 proves that the data is damaged.
+    is_etag_md5: bool,
+    checksums: Vec<Checksum>,
+}
+
+impl Expectation {
+    /// Returns the checksums to compute. Without any, an object gets the default of every PUT.
+    fn checksum_kinds(&self) -> Vec<ChecksumKind> {
+        match self.checksums.is_empty() {
+            true => vec![ChecksumKind::Crc64Nvme],
+            false => self
+                .checksums
+                .iter()
+                .map(|checksum| checksum.kind)
+                .collect(),
+        }
+    }
+
+    /// Compares the computed ETag and checksums with the source's. Returns the checksums to store.
+    fn verify(
+        &self,
+        etag: ETag,
+        mut candidates: Vec<Checksum>,
+    ) -> Result<(Vec<Checksum>, CopyOutcome), ImportError> {
+        let mismatch = |name: &str| {
+            ImportError::Rejected(format!("its data does not match its {name} at the source"))
+        };
+        // Without the part boundaries, neither a multipart ETag nor a composite checksum can be computed.
+        let has_same_parts = self
+            .etag
+            .is_some_and(|expected| expected.parts == etag.parts);
+        let mut checksums = Vec::new();
+        for expected in &self.checksums {
+            match candidates.iter().find(|candidate| {
+                (candidate.kind, &candidate.value) == (expected.kind, &expected.value)
+            }) {
+                Some(checksum) => checksums.push(checksum.clone()),
+                None if expected.parts.is_some() && !has_same_parts => {}
+                None => return Err(mismatch(checksum::name(expected.kind))),
+            }
+        }
+        if !checksums.is_empty() {
+            return Ok((checksums, CopyOutcome::Verified));
+        }
+        candidates.truncate(1);
+        match self.etag == Some(etag) {
+            true => Ok((candidates, CopyOutcome::Verified)),
+            false if self.is_etag_md5 && has_same_parts => Err(mismatch("ETag")),
+            false => Ok((candidates, CopyOutcome::Unverified)),
+        }
+    }
+}
+
+/// A response body as the source of a PUT.
+struct Download<'a> {
+    response: Response,
+    size: u64,
+    chunk: Bytes,
+    hashers: Option<Hashers>,
+    pace: &'a Pace,
+    /// `None` for a part, which is verified with the whole object.
+    expectation: Option<Expectation>,
+    outcome: CopyOutcome,
+    /// The cause of a failure, which `SourceError` cannot express.
+    error: Option<ImportError>,
+}
+
+impl<'a> Download<'a> {
+    fn new(
+        response: Response,
+        size: u64,
+        checksum_kinds: Vec<ChecksumKind>,
+        pace: &'a Pace,
+    ) -> Self {
+        Self {
+            response,
+            size,
+            chunk: Bytes::new(),
+            hashers: Some(Hashers::new(checksum_kinds)),
+            pace,
+            expectation: None,
+            outcome: CopyOutcome::Unverified,
+            error: None,
+        }
+    }
+
+    fn fail(&mut self, error: impl Into<ImportError>) -> SourceError {
+        self.error = Some(error.into());
+        SourceError::Truncated
+    }
+
+    /// Receives the next chunk if the last is used up. The chunk stays empty at the end of the body.
+    async fn fill(&mut self) -> Result<(), SourceError> {
+        while self.chunk.is_empty() {
+            match self.response.next_chunk().await {
+                Ok(Some(chunk)) => self.chunk = chunk,
+                Ok(None) => break,
+                Err(error) => return Err(self.fail(error)),
+            }
+            self.pace.consume(self.chunk.len()).await;
+        }
+        Ok(())
+    }
+}
+
+#[async_trait::async_trait]
+impl Source for Download<'_> {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
+        self.fill().await?;
+        if self.chunk.is_empty() {
+            return Err(self.fail(RemoteError::InvalidResponse(
+                "the object is shorter than listed".to_owned(),
+            )));
+        }
+        let bytes = self.chunk.split_to(self.chunk.len().min(buffer.len()));
+        buffer[..bytes.len()].copy_from_slice(&bytes);
+        if let Some(hashers) = &mut self.hashers {
+            hashers.update(&bytes);
+        }
+        Ok(bytes.len())
+    }
+
+    fn wants_md5(&self) -> bool {
+        true
+    }
+
+    fn wants_crc64(&self) -> bool {
+        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
+    }
+
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
+        // Reading to the end also returns the connection to the pool.
+        self.fill().await?;
+        if !self.chunk.is_empty() {
+            return Err(self.fail(RemoteError::InvalidResponse(
+                "the object is longer than listed".to_owned(),
+            )));
+        }
+        let etag = digests
+            .md5
+            .map_or(digests.etag, |md5| ETag { md5, parts: None });
+        let mut checksums = self
+            .hashers
+            .take()
+            .map(|hashers| hashers.finish(&digests))
+            .unwrap_or_default();
+        if let Some(expectation) = self.expectation.take() {
+            (checksums, self.outcome) = expectation
+                .verify(etag, checksums)
+                .map_err(|error| self.fail(error))?;
+        }
+        Ok(BodySummary { etag, checksums })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_must_match_what_the_source_can_vouch_for() {
+        let etag = |byte, parts| ETag {
+            md5: [byte; 16],
+            parts,
+        };
+        let crc = |byte| Checksum {
+            kind: ChecksumKind::Crc32,
+            value: vec![byte; 4],
+            parts: None,
+        };
+        let (verified, unverified) = (Some(CopyOutcome::Verified), Some(CopyOutcome::Unverified));
+        for (source_etag, is_etag_md5, checksums, expected_outcome) in [
+            (etag(1, None), true, vec![], verified),
+            (etag(2, None), true, vec![], None),
+            (etag(2, None), false, vec![], unverified),
+            (etag(2, Some(3)), true, vec![], unverified),
+            (etag(2, None), true, vec![crc(1)], verified),
+            (etag(1, None), true, vec![crc(2)], None),
+        ] {
+            let expectation = Expectation {
+                etag: Some(source_etag),
+                is_etag_md5,
+                checksums,
+            };
+            let outcome = expectation
+                .verify(etag(1, None), vec![crc(1)])
+                .ok()
+                .map(|(_, outcome)| outcome);
+            assert_eq!(outcome, expected_outcome, "{source_etag} {is_etag_md5}");
+        }
+    }
+}

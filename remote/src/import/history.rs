@@ -1,0 +1,292 @@
+//! Reads the source key by key, and gives each version its id here.
+
+use super::{Import, ImportError};
+use crate::client::{ListQuery, ListedVersion, Listing, RemoteError};
+use tenfour_types::limits::LIST_KEYS_MAX;
+use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
+
+/// The low bits of an imported version's order, which tell apart versions of the same millisecond.
+const TIE_BITS: u32 = 16;
+/// Size of the first page when one key is looked up. The rest of it is other keys, and is wasted.
+const FIRST_PAGE_ENTRIES: u32 = 8;
+/// Maximum number of versions of one key, whose history is held in memory.
+const VERSIONS_MAX: usize = 1_000_000;
+
+/// A version or delete marker at the source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct SourceVersion {
+    pub(super) id: VersionId,
+    pub(super) is_marker: bool,
+    pub(super) size: u64,
+    pub(super) etag: Option<ETag>,
+    pub(super) modified_ms: u64,
+    /// The time of the next newer version; 0 for the newest.
+    pub(super) replaced_ms: u64,
+}
+
+/// A key at the source, with its versions, newest first.
+#[derive(Clone, Debug)]
+pub(super) struct History {
+    pub(super) key: ObjectKey,
+    pub(super) versions: Vec<SourceVersion>,
+}
+
+impl History {
+    /// The order comes from the timestamps, so every gateway gives a version the same one, and a
+    /// version that the source gets later is placed above those already copied.
+    fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
+        let object_key =
+            ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
+        let (mut versions, mut newer_order, mut replaced_ms) = (Vec::new(), u64::MAX, 0);
+        for listed_version in listed_versions {
+            let ListedVersion {
+                ref version_id,
+                is_marker,
+                size,
+                etag,
+                modified_ms,
+                ..
+            } = *listed_version;
+            let foreign_id: ForeignId = version_id.parse().map_err(|_| {
+                ImportError::Rejected(
+                    "the source's version ids are not 16 to 46 URL-safe characters".to_owned(),
+                )
+            })?;
+            let order = (modified_ms + 1)
+                .saturating_mul(1 << TIE_BITS)
+                .min(newer_order)
+                .saturating_sub(1);
+            versions.push(SourceVersion {
+                id: VersionId::imported(order, foreign_id),
+                is_marker,
+                size,
+                etag,
+                modified_ms,
+                replaced_ms,
+            });
+            (newer_order, replaced_ms) = (order, modified_ms);
+        }
+        Ok(Self {
+            key: object_key,
+            versions,
+        })
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.versions
+            .iter()
+            .fold(0, |bytes, version| bytes.saturating_add(version.size))
+    }
+}
+
+/// Keys with their complete histories, and common prefixes.
+#[derive(Default)]
+pub(super) struct SourcePage {
+    pub(super) histories: Vec<History>,
+    /// Keys that cannot be represented here, with the reasons.
+    pub(super) rejected_keys: Vec<(String, ImportError)>,
+    pub(super) prefixes: Vec<String>,
+    /// The listing is complete up to this key or prefix; `None` on the last page.
+    pub(super) end: Option<String>,
+}
+
+impl SourcePage {
+    pub(super) fn keys(&self) -> Vec<ObjectKey> {
+        self.histories
+            .iter()
+            .map(|history| history.key.clone())
+            .collect()
+    }
+}
+
+/// A listing of the source whose pages never divide a key's history.
+pub(super) struct SourceScan<'a> {
+    import: &'a Import,
+    query: ListQuery,
+    /// Versions of the last key seen, which may continue on the next page.
+    held_versions: Vec<ListedVersion>,
+}
+
+impl<'a> SourceScan<'a> {
+    pub(super) fn new(import: &'a Import, mut query: ListQuery) -> Self {
+        query.with_versions &= import.settings.is_versioned;
+        query.limit = query.limit.clamp(1, LIST_KEYS_MAX as u32);
+        Self {
+            import,
+            query,
+            held_versions: Vec::new(),
+        }
+    }
+
+    /// Starts a scan of all versions.
+    pub(super) fn all(import: &'a Import, after: Option<String>) -> Self {
+        Self::new(
+            import,
+            ListQuery {
+                with_versions: true,
+                after,
+                limit: u32::MAX,
+                ..ListQuery::default()
+            },
+        )
+    }
+
+    /// Must not be called again after the last page.
+    pub(super) async fn next_page(&mut self) -> Result<SourcePage, ImportError> {
+        loop {
+            let Listing {
+                versions,
+                mut prefixes,
+                continuation,
+            } = self.import.list_source(&self.query).await?;
+            let is_new = |key: &String| self.query.after.as_ref().is_none_or(|after| key > after);
+            prefixes.retain(is_new);
+            let mut complete_versions = std::mem::take(&mut self.held_versions);
+            complete_versions.extend(versions.into_iter().filter(|version| is_new(&version.key)));
+            let is_last = continuation.is_empty();
+            self.query.continuation = continuation;
+            if !is_last
+                && self.query.with_versions
+                && let Some(last_key) = complete_versions.last().map(|version| version.key.clone())
+                && prefixes.last().is_none_or(|prefix| *prefix < last_key)
+            {
+                let complete_count =
+                    complete_versions.partition_point(|version| version.key < last_key);
+                self.held_versions = complete_versions.split_off(complete_count);
+                check_history_length(&self.held_versions)?;
+            }
+            let last_entry = complete_versions
+                .last()
+                .map(|version| &version.key)
+                .max(prefixes.last());
+            if last_entry.is_none() && !is_last {
+                self.query.limit = LIST_KEYS_MAX as u32;
+                continue;
+            }
+            let mut page = SourcePage {
+                end: last_entry.filter(|_| !is_last).cloned(),
+                prefixes,
+                ..SourcePage::default()
+            };
+            for versions in complete_versions.chunk_by(|a, b| a.key == b.key) {
+                let key = &versions[0].key;
+                match History::new(key, versions) {
+                    Ok(history) => page.histories.push(history),
+                    Err(error) => page.rejected_keys.push((key.clone(), error)),
+                }
+            }
+            return Ok(page);
+        }
+    }
+}
+
+impl Import {
+    /// Returns one key's history, which is empty if the source does not have the key. S3 has no
+    /// request for that, but a key sorts first among those that it is a prefix of.
+    pub(super) async fn history(&self, key: &ObjectKey) -> Result<History, ImportError> {
+        let mut query = ListQuery {
+            with_versions: self.settings.is_versioned,
+            prefix: key.to_string(),
+            delimiter: Some("/".to_owned()),
+            limit: FIRST_PAGE_ENTRIES,
+            ..ListQuery::default()
+        };
+        let mut versions = Vec::new();
+        loop {
+            let listing = self.list_source(&query).await?;
+            let is_past_key = !listing.prefixes.is_empty()
+                || listing
+                    .versions
+                    .iter()
+                    .any(|version| version.key != key.as_str());
+            versions.extend(
+                listing
+                    .versions
+                    .into_iter()
+                    .filter(|version| version.key == key.as_str()),
+            );
+            if is_past_key || listing.continuation.is_empty() {
+                return History::new(key.as_str(), &versions);
+            }
+            check_history_length(&versions)?;
+            (query.continuation, query.limit) = (listing.continuation, LIST_KEYS_MAX as u32);
+        }
+    }
+
+    async fn list_source(&self, query: &ListQuery) -> Result<Listing, RemoteError> {
+        let mut query = query.clone();
+        // MinIO rejects a marker outside the prefix.
+        if let Some(after) = query
+            .after
+            .take_if(|after| !after.starts_with(&query.prefix))
+            && after > query.prefix
+        {
+            return Ok(Listing::default());
+        }
+        match self
+            .client()
+            .await?
+            .list(&self.settings.bucket, &query)
+            .await
+        {
+            // MinIO cannot store names such as `a//b` or `../a`, so it has no keys under them.
+            Err(RemoteError::Status {
+                status: 400, code, ..
+            }) if !query.prefix.is_empty()
+                && ["XMinioInvalidObjectName", "XMinioInvalidResourceName"]
+                    .contains(&code.as_str()) =>
+            {
+                Ok(Listing::default())
+            }
+            result => result,
+        }
+    }
+}
+
+fn check_history_length(versions: &[ListedVersion]) -> Result<(), ImportError> {
+    match versions.get(VERSIONS_MAX) {
+        Some(version) => Err(ImportError::Rejected(format!(
+            "the key {:?} has more than {VERSIONS_MAX} versions; delete some at the source",
+            version.key
+        ))),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ids(timestamps_ms: &[u64]) -> Vec<VersionId> {
+        let listed_version = |(index, &modified_ms)| ListedVersion {
+            key: "k".to_owned(),
+            version_id: format!("{:020}", timestamps_ms.len() - index),
+            is_latest: index == 0,
+            is_marker: false,
+            size: 1,
+            etag: None,
+            modified_ms,
+        };
+        let versions: Vec<_> = timestamps_ms
+            .iter()
+            .enumerate()
+            .map(listed_version)
+            .collect();
+        History::new("k", &versions)
+            .unwrap()
+            .versions
+            .iter()
+            .map(|version| version.id)
+            .collect()
+    }
+
+    #[test]
+    fn order_follows_the_listing_even_if_timestamps_do_not() {
+        assert!(ids(&[7, 7, 9, 3]).is_sorted_by(|newer, older| newer.order > older.order));
+    }
+
+    #[test]
+    fn newer_version_at_the_source_leaves_the_order_of_older_ones() {
+        assert_eq!(ids(&[8, 7, 7, 3])[1..], ids(&[7, 7, 3]));
+    }
+}

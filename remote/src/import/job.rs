@@ -1,0 +1,276 @@
+//! The background copy: one pass over the source in key order, with checkpoints.
+//!
+//! Keys are copied concurrently, but counted in order, so a checkpoint covers only keys that are
+//! done. Copies are idempotent, so it does no harm if a gateway repeats the keys after a checkpoint,
+//! or if two gateways run the job for a moment.
+
+use super::control::record_progress;
+use super::history::{History, SourceScan};
+use super::pace::Pace;
+use super::{Import, ImportError};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_metadata_client::api::index::{ImportProgress, ImportScan, ImportedKey};
+use tenfour_ops::OpError;
+use tenfour_types::Scaled as _;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// Weight of the last interval in the reported rates.
+const RATE_SMOOTHING: f64 = 0.2;
+/// How many keys may be started after the oldest one that is not done.
+const WINDOW_KEYS: usize = 4096;
+/// Pauses before the retries of a key.
+const RETRY_DELAYS: [Duration; 3] = [
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(3),
+];
+/// Number of failed keys that the progress names. All are logged.
+const LISTED_FAILURES_MAX: usize = 20;
+
+/// The result for one key.
+#[derive(Default)]
+struct KeyReport {
+    key: String,
+    versions: u64,
+    bytes: u64,
+    unverified_versions: u64,
+    failure: Option<ImportError>,
+}
+
+/// The copy of one key, which stops when this is dropped. An error interrupts the pass.
+struct KeyTask(JoinHandle<Result<KeyReport, ImportError>>);
+
+impl Drop for KeyTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Import {
+    /// Continues the current pass until it is done. An outage of the source or of this cluster is
+    /// recorded in the progress and returned; the caller tries again later.
+    pub async fn run_job(&self) -> Result<(), ImportError> {
+        let progress = self.progress().await?;
+        if progress.copied.is_done {
+            return Ok(());
+        }
+        self.abort_uploads().await?;
+        let (progress, pace) = (
+            Mutex::new(progress),
+            Arc::new(Pace::new(self.settings.bytes_per_second)),
+        );
+        let result = tokio::select! {
+            result = self.copy_all(&progress, &pace) => result,
+            Err(error) = self.count_all(&progress) => Err(error),
+            error = self.write_checkpoints(&progress, &pace) => Err(error),
+        };
+        let mut progress = progress.into_inner();
+        (progress.versions_per_second, progress.bytes_per_second) = (0, 0);
+        progress.error = result
+            .as_ref()
+            .err()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        if result.is_ok() {
+            progress.copied.is_done = true;
+            progress.counted = progress.copied.clone();
+            tracing::info!(bucket = %self.bucket.name, failed_keys = progress.failed_keys, "the import has copied the source");
+        }
+        record_progress(&self.metadata, self.bucket.id, progress).await?;
+        result
+    }
+
+    async fn count_all(&self, progress: &Mutex<ImportProgress>) -> Result<(), ImportError> {
+        let ImportScan {
+            last_key,
+            mut is_done,
+            ..
+        } = progress.lock().counted.clone();
+        let mut scan = SourceScan::all(self, last_key);
+        while !is_done {
+            let page = scan.next_page().await?;
+            is_done = page.end.is_none();
+            let counted = &mut progress.lock().counted;
+            for history in &page.histories {
+                counted.versions += history.versions.len() as u64;
+                counted.bytes = counted.bytes.saturating_add(history.bytes());
+            }
+            (counted.last_key, counted.is_done) = (page.end, is_done);
+        }
+        Ok(())
+    }
+
+    /// Returns only if a checkpoint fails.
+    async fn write_checkpoints(
+        &self,
+        progress: &Mutex<ImportProgress>,
+        pace: &Pace,
+    ) -> ImportError {
+        let totals = || [progress.lock().copied.versions, pace.received_bytes()];
+        let (mut last_totals, mut last_time, mut rates) =
+            (totals(), Instant::now(), None::<[f64; 2]>);
+        loop {
+            sleep(CHECKPOINT_INTERVAL).await;
+            let (new_totals, seconds) = (totals(), last_time.elapsed().as_secs_f64());
+            let new_rates = [0, 1].map(|index| {
+                let rate = (new_totals[index] - last_totals[index]) as f64 / seconds;
+                rates.map_or(rate, |rates| {
+                    rates[index] + RATE_SMOOTHING * (rate - rates[index])
+                })
+            });
+            let mut checkpoint = progress.lock().clone();
+            [checkpoint.versions_per_second, checkpoint.bytes_per_second] =
+                new_rates.map(|rate| rate.round() as u64);
+            // An outage is over only once something has been copied again.
+            if new_totals != last_totals {
+                progress.lock().error.clear();
+                checkpoint.error.clear();
+            }
+            (last_totals, last_time, rates) = (new_totals, Instant::now(), Some(new_rates));
+            if let Err(error) = record_progress(&self.metadata, self.bucket.id, checkpoint).await {
+                return error.into();
+            }
+        }
+    }
+
+    async fn copy_all(
+        &self,
+        progress: &Mutex<ImportProgress>,
+        pace: &Arc<Pace>,
+    ) -> Result<(), ImportError> {
+        let (sender, mut receiver) = mpsc::channel::<KeyTask>(WINDOW_KEYS);
+        let last_key = progress.lock().copied.last_key.clone();
+        let collect = async {
+            while let Some(mut task) = receiver.recv().await {
+                let report = (&mut task.0)
+                    .await
+                    .map_err(|error| ImportError::Rejected(error.to_string()))??;
+                self.add_report(&mut progress.lock(), report);
+            }
+            Ok(())
+        };
+        tokio::try_join!(self.start_tasks(last_key, sender, pace), collect).map(drop)
+    }
+
+    async fn start_tasks(
+        &self,
+        after: Option<String>,
+        tasks: mpsc::Sender<KeyTask>,
+        pace: &Arc<Pace>,
+    ) -> Result<(), ImportError> {
+        let permits = Arc::new(Semaphore::new(usize::from(
+            self.settings.concurrency.max(1),
+        )));
+        let mut scan = SourceScan::all(self, after);
+        let mut page = scan.next_page().await?;
+        loop {
+            let has_more = page.end.is_some();
+            let start_page = async {
+                let states = self.state(&page.keys(), &[]).await?.keys;
+                let histories = page
+                    .histories
+                    .into_iter()
+                    .zip(states)
+                    .map(|(history, state)| (history.key.to_string(), Ok((history, state))));
+                let mut entries: Vec<_> = histories.collect();
+                entries.extend(
+                    page.rejected_keys
+                        .into_iter()
+                        .map(|(key, error)| (key, Err(error))),
+                );
+                entries.sort_by(|a, b| a.0.cmp(&b.0));
+                for (key, entry) in entries {
+                    let (import, pace, permit) = (
+                        self.clone(),
+                        pace.clone(),
+                        permits.clone().acquire_owned().await,
+                    );
+                    let task = tokio::spawn(async move {
+                        let _permit = permit;
+                        match entry {
+                            Ok((history, state)) => import.copy_key(history, state, &pace).await,
+                            Err(error) => Ok(KeyReport {
+                                key,
+                                failure: Some(error),
+                                ..KeyReport::default()
+                            }),
+                        }
+                    });
+                    // The receiver is dropped only together with this future.
+                    drop(tasks.send(KeyTask(task)).await);
+                }
+                Ok(())
+            };
+            if !has_more {
+                return start_page.await;
+            }
+            ((), page) = tokio::try_join!(start_page, scan.next_page())?;
+        }
+    }
+
+    /// Copies a key, with retries. Only a failure that is the key's own is reported as such: it
+    /// persists although the source can be listed, and is not this cluster's.
+    async fn copy_key(
+        &self,
+        mut history: History,
+        mut state: ImportedKey,
+        pace: &Pace,
+    ) -> Result<KeyReport, ImportError> {
+        let mut report = KeyReport {
+            key: history.key.to_string(),
+            versions: history.versions.len() as u64,
+            bytes: history.bytes(),
+            ..KeyReport::default()
+        };
+        let mut delays = RETRY_DELAYS.into_iter();
+        loop {
+            let error = match self.pull(&history, state, pace).await {
+                Ok(unverified_versions) => {
+                    return Ok(KeyReport {
+                        unverified_versions,
+                        ..report
+                    });
+                }
+                Err(error) => error,
+            };
+            let delay = delays.next();
+            sleep(delay.unwrap_or_default().scaled()).await;
+            // The key may have changed at the source.
+            history = self.history(&history.key).await?;
+            state = self.key_state(&history.key).await?;
+            match error {
+                _ if delay.is_some() => {}
+                ImportError::Local(error)
+                    if !matches!(error, OpError::PartTooSmall(_) | OpError::Locked) =>
+                {
+                    return Err(error.into());
+                }
+                error => {
+                    report.failure = Some(error);
+                    return Ok(report);
+                }
+            }
+        }
+    }
+
+    fn add_report(&self, progress: &mut ImportProgress, report: KeyReport) {
+        progress.copied.versions += report.versions;
+        progress.copied.bytes = progress.copied.bytes.saturating_add(report.bytes);
+        progress.unverified_versions += report.unverified_versions;
+        if let Some(error) = report.failure {
+            tracing::warn!(bucket = %self.bucket.name, key = ?report.key, %error, "failed to import a key");
+            progress.failed_keys += 1;
+            if progress.failures.len() < LISTED_FAILURES_MAX {
+                progress
+                    .failures
+                    .push((report.key.clone(), error.to_string()));
+            }
+        }
+        progress.copied.last_key = Some(report.key);
+    }
+}

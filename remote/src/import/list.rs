@@ -1,0 +1,379 @@
+//! Listings that merge the source's with this cluster's.
+//!
+//! The order of the reads matters: first the source, then the state of its keys, and this cluster's
+//! page last. A key that is left out because it has arrived is then certain to be in that page.
+
+use super::history::{History, SourceScan, SourceVersion};
+use super::{Import, ImportError};
+use crate::client::ListQuery;
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use tenfour_metadata_client::api::index::{
+    ImportedKey, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+};
+use tenfour_metadata_client::api::{ListEntry, ListPage, ListRequest};
+use tenfour_types::{
+    Attributes, CommandId, ConfigVersion, ETag, LeaseId, ObjectKey, VersionId, VersionRef,
+};
+
+/// Number of source pages after which a page is returned even though it is not full.
+const FILLING_PAGES_MAX: usize = 4;
+/// Number of source pages with only deleted keys after which a listing fails.
+const EMPTY_PAGES_MAX: usize = 1000;
+/// Number of source pages that are searched for a live key under a common prefix. If they have only
+/// deleted keys, the prefix is listed anyway.
+const PROBED_PAGES_MAX: usize = 10;
+
+type Page<E> = (ConfigVersion, Vec<E>, bool);
+
+/// An entry of an object or version listing.
+#[async_trait::async_trait]
+trait Entry: Clone + Send + Sync {
+    const HAS_VERSIONS: bool;
+    /// Returns the key or common prefix, and the version.
+    fn position(&self) -> (&str, VersionId);
+    fn prefix(prefix: String) -> Self;
+    /// Returns the entries for a source key that are not deleted or replaced here.
+    fn from_source(history: &History, state: ImportedKey) -> Vec<Self>;
+    async fn list_local(
+        import: &Import,
+        request: VersionsRequest,
+    ) -> Result<Page<Self>, ImportError>;
+}
+
+#[async_trait::async_trait]
+impl Entry for ListEntry {
+    const HAS_VERSIONS: bool = false;
+
+    fn position(&self) -> (&str, VersionId) {
+        (self.sort_key(), VersionId::default())
+    }
+
+    fn prefix(prefix: String) -> Self {
+        Self::CommonPrefix(prefix)
+    }
+
+    fn from_source(history: &History, state: ImportedKey) -> Vec<Self> {
+        let current_version = history
+            .versions
+            .first()
+            .filter(|_| !state.has_tombstone && !state.has_versions);
+        let to_entry = |version: &SourceVersion| Self::Object {
+            key: history.key.to_string(),
+            size: version.size,
+            etag: etag(version),
+            modified_ms: version.modified_ms,
+            checksums: Vec::new(),
+        };
+        current_version.map(to_entry).into_iter().collect()
+    }
+
+    async fn list_local(
+        import: &Import,
+        request: VersionsRequest,
+    ) -> Result<Page<Self>, ImportError> {
+        let VersionsRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit,
+            ..
+        } = request;
+        let request = ListRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after: after.map(|(key, _)| key),
+            limit,
+        };
+        let (config_version, page) = import.metadata.list(request).await?;
+        Ok((config_version, page.entries, page.has_more))
+    }
+}
+
+#[async_trait::async_trait]
+impl Entry for VersionListEntry {
+    const HAS_VERSIONS: bool = true;
+
+    fn position(&self) -> (&str, VersionId) {
+        match self {
+            Self::Version(version) => (&version.key, version.attributes.id),
+            Self::CommonPrefix(prefix) => (prefix, VersionId::default()),
+        }
+    }
+
+    fn prefix(prefix: String) -> Self {
+        Self::CommonPrefix(prefix)
+    }
+
+    fn from_source(history: &History, state: ImportedKey) -> Vec<Self> {
+        let is_visible = |version: &SourceVersion| {
+            !(state.has_tombstone || (version.id.is_null() && state.null_version.is_some()))
+        };
+        let to_entry = |(index, version): (usize, &SourceVersion)| {
+            Self::Version(VersionEntry {
+                key: history.key.to_string(),
+                is_latest: index == 0 && !state.has_versions,
+                size: version.size,
+                etag: etag(version),
+                modified_ms: version.modified_ms,
+                checksums: Vec::new(),
+                version: CommandId {
+                    lease: LeaseId(0),
+                    sequence: 0,
+                },
+                attributes: Attributes {
+                    id: version.id,
+                    is_marker: version.is_marker,
+                    replaced_ms: version.replaced_ms,
+                    ..Attributes::default()
+                },
+            })
+        };
+        history
+            .versions
+            .iter()
+            .enumerate()
+            .filter(|(_, version)| is_visible(version))
+            .map(to_entry)
+            .collect()
+    }
+
+    async fn list_local(
+        import: &Import,
+        request: VersionsRequest,
+    ) -> Result<Page<Self>, ImportError> {
+        let (config_version, page) = import.metadata.list_versions(request).await?;
+        Ok((config_version, page.entries, page.is_truncated))
+    }
+}
+
+impl Import {
+    pub async fn list(
+        &self,
+        request: ListRequest,
+    ) -> Result<(ConfigVersion, ListPage), ImportError> {
+        let ListRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit,
+        } = request;
+        let request = VersionsRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after: after.map(|key| (key, None)),
+            limit,
+            with_tags: false,
+        };
+        let (config_version, entries, has_more) = self.list_merged(request, Vec::new()).await?;
+        Ok((config_version, ListPage { entries, has_more }))
+    }
+
+    pub async fn list_versions(
+        &self,
+        mut request: VersionsRequest,
+    ) -> Result<(ConfigVersion, VersionPage), ImportError> {
+        let mut source_entries = Vec::new();
+        // The previous page may have ended within a key's history.
+        if let Some((key, Some(marker))) = &mut request.after
+            && let Some(key_suffix) = key.strip_prefix(&request.prefix)
+            && request
+                .delimiter
+                .as_ref()
+                .is_none_or(|delimiter| delimiter.is_empty() || !key_suffix.contains(delimiter))
+            && let Ok(key) = ObjectKey::new(key)
+        {
+            let history = self.history(&key).await?;
+            let state = self.key_state(&key).await?;
+            let source_id = history
+                .versions
+                .iter()
+                .map(|version| version.id)
+                .find(|id| marker.matches(*id));
+            let marker_id = match *marker {
+                VersionRef::Null => state.null_version.or(source_id),
+                VersionRef::Id(id) => source_id.or(Some(id)),
+                VersionRef::Foreign(_) => source_id,
+            };
+            *marker = marker_id.map_or(*marker, VersionRef::Id);
+            source_entries = VersionListEntry::from_source(&history, state);
+            source_entries
+                .retain(|entry| marker_id.is_none_or(|marker_id| entry.position().1 < marker_id));
+        }
+        let (config_version, entries, is_truncated) =
+            self.list_merged(request, source_entries).await?;
+        Ok((
+            config_version,
+            VersionPage {
+                entries,
+                is_truncated,
+            },
+        ))
+    }
+
+    async fn list_merged<E: Entry>(
+        &self,
+        request: VersionsRequest,
+        mut source_entries: Vec<E>,
+    ) -> Result<Page<E>, ImportError> {
+        let query = ListQuery {
+            with_versions: E::HAS_VERSIONS,
+            prefix: request.prefix.clone(),
+            delimiter: request
+                .delimiter
+                .clone()
+                .filter(|delimiter| !delimiter.is_empty()),
+            after: request.after.as_ref().map(|(key, _)| key.clone()),
+            continuation: Vec::new(),
+            limit: request.limit.saturating_add(1),
+        };
+        let (mut scan, limit) = (SourceScan::new(self, query), request.limit as usize);
+        for page_count in 1..=EMPTY_PAGES_MAX {
+            let mut page = scan.next_page().await?;
+            if let Some((_, error)) = page.rejected_keys.pop() {
+                return Err(error);
+            }
+            let state = self.state(&page.keys(), &page.prefixes).await?;
+            for (history, key_state) in page.histories.iter().zip(state.keys) {
+                source_entries.extend(E::from_source(history, key_state));
+            }
+            let (config_version, local_entries, has_more) =
+                E::list_local(self, request.clone()).await?;
+            for (prefix, has_deletions) in page.prefixes.into_iter().zip(state.has_deletions) {
+                let is_listed_here = || {
+                    local_entries
+                        .iter()
+                        .any(|entry| entry.position().0 == prefix)
+                };
+                if !has_deletions || is_listed_here() || self.has_live_key::<E>(&prefix).await? {
+                    source_entries.push(E::prefix(prefix));
+                }
+            }
+            let (entries, has_more) = merge(
+                (local_entries, has_more),
+                (&source_entries, page.end.as_deref()),
+                limit,
+            );
+            if page.end.is_none()
+                || entries.len() == limit
+                || (page_count >= FILLING_PAGES_MAX && !entries.is_empty())
+            {
+                return Ok((config_version, entries, has_more));
+            }
+        }
+        Err(ImportError::Rejected(
+            "too many deleted keys are still at the source; list with a longer prefix".to_owned(),
+        ))
+    }
+
+    /// Whether a listing of this prefix would have any entry.
+    async fn has_live_key<E: Entry>(&self, prefix: &str) -> Result<bool, ImportError> {
+        let query = ListQuery {
+            with_versions: E::HAS_VERSIONS,
+            prefix: prefix.to_owned(),
+            limit: u32::MAX,
+            ..ListQuery::default()
+        };
+        let mut scan = SourceScan::new(self, query);
+        for _ in 0..PROBED_PAGES_MAX {
+            let page = scan.next_page().await?;
+            let state = self.state(&page.keys(), &[]).await?;
+            if page
+                .histories
+                .iter()
+                .zip(state.keys)
+                .any(|(history, key_state)| !E::from_source(history, key_state).is_empty())
+            {
+                return Ok(true);
+            }
+            if page.end.is_none() {
+                let request = VersionsRequest {
+                    bucket: self.bucket.id,
+                    prefix: prefix.to_owned(),
+                    delimiter: None,
+                    after: None,
+                    limit: 1,
+                    with_tags: false,
+                };
+                return Ok(!E::list_local(self, request).await?.1.is_empty());
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn etag(version: &SourceVersion) -> ETag {
+    version.etag.unwrap_or(ETag {
+        md5: [0; 16],
+        parts: None,
+    })
+}
+
+/// Merges both sides up to where both are complete. Of two entries for the same version, this
+/// cluster's counts. Returns whether more entries follow.
+fn merge<E: Entry>(
+    (local_entries, has_more_here): (Vec<E>, bool),
+    (source_entries, source_end): (&[E], Option<&str>),
+    limit: usize,
+) -> (Vec<E>, bool) {
+    fn sort_key<E: Entry>(entry: &E) -> (&str, Reverse<VersionId>) {
+        let (key, id) = entry.position();
+        (key, Reverse(id))
+    }
+    let local_end = local_entries.last().filter(|_| has_more_here).map(sort_key);
+    let local_versions: HashSet<_> = local_entries
+        .iter()
+        .map(E::position)
+        .map(|(key, id)| (key, id.foreign, id.is_null()))
+        .collect();
+    let missing_entries = source_entries.iter().filter(|entry| {
+        let (key, id) = entry.position();
+        !local_versions.contains(&(key, id.foreign, id.is_null()))
+            && local_end.is_none_or(|end| sort_key(*entry) <= end)
+    });
+    let mut entries: Vec<E> = local_entries
+        .iter()
+        .chain(missing_entries)
+        .filter(|entry| source_end.is_none_or(|end| entry.position().0 <= end))
+        .cloned()
+        .collect();
+    entries.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+    let has_more = has_more_here || source_end.is_some() || entries.len() > limit;
+    entries.truncate(limit);
+    (entries, has_more)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(names: &str) -> Vec<ListEntry> {
+        names
+            .chars()
+            .map(|name| ListEntry::prefix(name.to_string()))
+            .collect()
+    }
+
+    #[test]
+    fn merged_page_ends_where_either_side_is_incomplete() {
+        for (local, has_more_here, source, source_end, limit, expected, has_more) in [
+            ("ac", false, "bcd", None, 9, "abcd", false),
+            ("ac", true, "bd", None, 9, "abc", true),
+            ("ad", false, "b", Some("c"), 9, "ab", true),
+            ("ac", false, "b", None, 2, "ab", true),
+        ] {
+            assert_eq!(
+                merge(
+                    (entries(local), has_more_here),
+                    (&entries(source), source_end),
+                    limit
+                ),
+                (entries(expected), has_more)
+            );
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Limits the bandwidth and the memory that copies use.
+
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep_until};
+
+/// Pipeline memory that the transfers of one job may hold, in MiB. The rest is left to clients.
+const MEMORY_MIB: usize = 128;
+/// What a transfer of any size counts for: about one stripe with its parity.
+const TRANSFER_MIB_MAX: u64 = 16;
+/// Unused bandwidth is saved up for this long.
+const BURST: Duration = Duration::from_millis(100);
+
+pub(super) struct Pace {
+    bytes_per_second: Option<u64>,
+    /// When the bytes received so far are due at that rate.
+    due_at: Mutex<Instant>,
+    memory: Semaphore,
+    received_bytes: AtomicU64,
+}
+
+impl Pace {
+    pub(super) fn new(bytes_per_second: Option<u64>) -> Self {
+        Self {
+            bytes_per_second,
+            due_at: Mutex::new(Instant::now()),
+            memory: Semaphore::new(MEMORY_MIB),
+            received_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Waits until a transfer of this size may start.
+    pub(super) async fn admit(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
+        self.memory
+            .acquire_many((bytes >> 20).min(TRANSFER_MIB_MAX) as u32)
+            .await
+            .ok()
+    }
+
+    /// Counts received bytes, and waits until they are due.
+    pub(super) async fn consume(&self, bytes: usize) {
+        if let Some(rate) = self.bytes_per_second {
+            let due_at = {
+                let (mut due_at, now) = (self.due_at.lock(), Instant::now());
+                *due_at = due_at.max(now.checked_sub(BURST).unwrap_or(now))
+                    + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
+                *due_at
+            };
+            sleep_until(due_at).await;
+        }
+        self.received_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn received_bytes(&self) -> u64 {
+        self.received_bytes.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,146 @@
+//! Brings a key's missing versions here, newest first. Concurrent pulls share each copy.
+
+use super::copy::{CopyOutcome, Original};
+use super::history::{History, SourceVersion};
+use super::pace::Pace;
+use super::{Import, ImportError, Imports};
+use std::collections::hash_map::Entry;
+use std::time::Duration;
+use tenfour_metadata_client::api::index::ImportedKey;
+use tenfour_types::{BucketId, ObjectKey, VersionId};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+/// The right to copy a version. Dropping it wakes the pulls that wait for the same version.
+struct Claim<'a> {
+    imports: &'a Imports,
+    version: (BucketId, ObjectKey, VersionId),
+    _sender: watch::Sender<()>,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.imports.copies.lock().remove(&self.version);
+    }
+}
+
+impl Import {
+    /// Copies the versions of `history` that are missing. Stops at the first failure, so that no
+    /// version arrives before a newer one. Returns the number of unverified copies.
+    pub(super) async fn pull(
+        &self,
+        history: &History,
+        state: ImportedKey,
+        pace: &Pace,
+    ) -> Result<u64, ImportError> {
+        let mut unverified_count = 0;
+        for version in history.versions.iter().take_while(|_| !state.has_tombstone) {
+            let is_here = match version.id.is_null() {
+                true => state.null_version >= Some(version.id),
+                false => state.has_versions && self.has_version(&history.key, version.id).await?,
+            };
+            if !is_here
+                && self.copy_once(&history.key, *version, pace).await? == CopyOutcome::Unverified
+            {
+                unverified_count += 1;
+            }
+        }
+        Ok(unverified_count)
+    }
+
+    /// Pulls for a request, without the job's rate limit. The pull continues after `max_wait`, and
+    /// if the client disconnects, so that a retry finds the object.
+    pub(super) async fn pull_on_demand(
+        &self,
+        history: History,
+        state: ImportedKey,
+        max_wait: Duration,
+    ) -> Result<(), ImportError> {
+        let deadline = Instant::now() + max_wait;
+        let Ok(Ok(permit)) =
+            timeout_at(deadline, self.shared.demand_pulls.clone().acquire_owned()).await
+        else {
+            return Err(ImportError::InProgress);
+        };
+        let import = self.clone();
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            import.pull(&history, state, &Pace::new(None)).await
+        });
+        match timeout_at(deadline, task).await {
+            Ok(Ok(result)) => result.map(drop),
+            _ => Err(ImportError::InProgress),
+        }
+    }
+
+    /// Starts a pull in the background, unless too many are running; the job then does it later.
+    pub(super) fn pull_early(&self, history: History, state: ImportedKey) {
+        let is_running = history.versions.iter().any(|version| {
+            self.shared.copies.lock().contains_key(&(
+                self.bucket.id,
+                history.key.clone(),
+                version.id,
+            ))
+        });
+        let (false, Ok(permit)) = (
+            is_running,
+            self.shared.early_pulls.clone().try_acquire_owned(),
+        ) else {
+            return;
+        };
+        let import = self.clone();
+        tokio::spawn(async move {
+            let _permit = permit;
+            if let Err(error) = import.pull(&history, state, &Pace::new(None)).await {
+                tracing::debug!(%error, "failed to import an object that was read; the job will retry");
+            }
+        });
+    }
+
+    async fn has_version(&self, key: &ObjectKey, id: VersionId) -> Result<bool, ImportError> {
+        let view = self.find_local(key, id.to_ref()).await?;
+        Ok(view.is_some_and(|view| !id.is_null() || view.attributes.id >= id))
+    }
+
+    async fn copy_once(
+        &self,
+        key: &ObjectKey,
+        version: SourceVersion,
+        pace: &Pace,
+    ) -> Result<CopyOutcome, ImportError> {
+        let _claim = loop {
+            match self.claim(key, version.id) {
+                Ok(claim) => break claim,
+                Err(mut other_copy) => drop(other_copy.changed().await),
+            }
+            if self.has_version(key, version.id).await? {
+                return Ok(CopyOutcome::Verified);
+            }
+        };
+        let client = self.client().await?;
+        Original {
+            import: self,
+            client: &client,
+            key,
+            version,
+        }
+        .copy(pace)
+        .await
+    }
+
+    fn claim(&self, key: &ObjectKey, id: VersionId) -> Result<Claim<'_>, watch::Receiver<()>> {
+        let version = (self.bucket.id, key.clone(), id);
+        match self.shared.copies.lock().entry(version.clone()) {
+            Entry::Occupied(entry) => Err(entry.get().clone()),
+            Entry::Vacant(entry) => {
+                let (sender, receiver) = watch::channel(());
+                entry.insert(receiver);
+                Ok(Claim {
+                    imports: &self.shared,
+                    version,
+                    _sender: sender,
+                })
+            }
+        }
+    }
+}

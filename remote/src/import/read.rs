@@ -1,0 +1,234 @@
+//! Reads of versions that have not arrived.
+//!
+//! A small object is copied first and then read here, which costs the source one GET. Anything else
+//! is passed through, so the first byte does not wait for a copy, and is copied in the background.
+
+use super::copy::Original;
+use super::history::SourceVersion;
+use super::{Import, ImportError};
+use crate::client::{Method, ObjectHead, RemoteError, Response};
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_ops::transfer::{
+    AccessError, BodyStream, OpenObject, PASSED_THROUGH, ReadError, ReadRange,
+};
+use tenfour_ops::transport::Transports;
+use tenfour_ops::{GroupSelector, OpError};
+use tenfour_types::{Attributes, Body, ETag, Manifest, ObjectKey, VersionRef, Versioning};
+
+const COPY_FIRST_BYTES_MAX: u64 = 1 << 20;
+/// How long a read waits for a small object's copy before it is passed through.
+const COPY_FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Import {
+    /// Serves an authorized read that found nothing here. `None` means that the result is what is
+    /// here now, so the caller must look again.
+    pub async fn read(
+        &self,
+        key: &ObjectKey,
+        version: Option<VersionRef>,
+        range: ReadRange,
+    ) -> Result<Option<OpenObject>, ReadError> {
+        let state = self.key_state(key).await.map_err(unavailable)?;
+        if state.has_tombstone || (state.has_versions && version.is_none()) {
+            return Ok(None);
+        }
+        let mut history = self.history(key).await.map_err(unavailable)?;
+        let is_requested =
+            |candidate: &SourceVersion| version.is_none_or(|version| version.matches(candidate.id));
+        let Some(position) = history.versions.iter().position(is_requested) else {
+            return Ok(None);
+        };
+        history.versions.truncate(position + 1);
+        let source_version = history.versions[position];
+        if source_version.is_marker {
+            let SourceVersion {
+                id, modified_ms, ..
+            } = source_version;
+            return Err(ReadError::DeleteMarker {
+                id,
+                modified_ms,
+                has_version_id: version.is_some(),
+            });
+        }
+        if range == ReadRange::Head {
+            // Copy nothing: a scan of all keys with HEAD would defeat the job's rate limit.
+        } else if history.bytes() > COPY_FIRST_BYTES_MAX {
+            self.pull_early(history, state);
+        } else if self
+            .pull_on_demand(history, state, COPY_FIRST_TIMEOUT)
+            .await
+            .is_ok()
+        {
+            return Ok(None);
+        }
+        self.pass_through(key, source_version, range)
+            .await
+            .map(Some)
+    }
+
+    async fn pass_through(
+        &self,
+        key: &ObjectKey,
+        version: SourceVersion,
+        requested_range: ReadRange,
+    ) -> Result<OpenObject, ReadError> {
+        let (size, part_count) = (version.size, version.etag.and_then(|etag| etag.parts));
+        let (start, end) = requested_range
+            .resolve(size)
+            .ok_or(ReadError::InvalidRange { size })?;
+        let client = self.client().await.map_err(unavailable)?;
+        let original = Original {
+            import: self,
+            client: &client,
+            key,
+            version,
+        };
+        let (request, expected_range) = match requested_range {
+            ReadRange::Head => (original.request(Method::HEAD), Some((0, size))),
+            ReadRange::Part(number) if !(1..=part_count.unwrap_or(1)).contains(&number) => {
+                return Err(ReadError::NoSuchPart);
+            }
+            ReadRange::Part(number) if part_count > Some(1) => (
+                original
+                    .request(Method::GET)
+                    .query("partNumber", &number.to_string()),
+                None,
+            ),
+            _ if (start, end) == (0, size) => (original.request(Method::GET), Some((0, size))),
+            _ => (
+                original
+                    .request(Method::GET)
+                    .header("range", &format!("bytes={start}-{}", end - 1)),
+                Some((start, end)),
+            ),
+        };
+        let response = request.send().await.map_err(unavailable)?;
+        let range = match response.header("content-range") {
+            Some(text) => parse_content_range(text),
+            None => expected_range.map(|_| (0, size)),
+        };
+        let range = range
+            .filter(|range| {
+                range.1 <= size && expected_range.is_none_or(|expected| expected == *range)
+            })
+            .ok_or_else(|| {
+                unavailable(RemoteError::InvalidResponse(
+                    "it is not the requested range".to_owned(),
+                ))
+            })?;
+        let mut head = ObjectHead::parse(&response).map_err(unavailable)?;
+        // Policies may depend on the tags.
+        original.add_tags(&mut head).await.map_err(unavailable)?;
+        let manifest = Manifest {
+            version: PASSED_THROUGH,
+            size,
+            etag: version.etag.unwrap_or(ETag {
+                md5: [0; 16],
+                parts: None,
+            }),
+            modified_ms: version.modified_ms,
+            // The checksum of a partial response may be that of a part.
+            checksums: if range == (0, size) {
+                head.checksums
+            } else {
+                Vec::new()
+            },
+            headers: head.headers,
+            body: Body::Extents(Vec::new()),
+        };
+        let range = if requested_range == ReadRange::Head {
+            (0, 0)
+        } else {
+            range
+        };
+        let has_versions = self
+            .backend
+            .config()
+            .bucket_settings(self.bucket.id)
+            .versioning
+            != Versioning::Off;
+        Ok(OpenObject {
+            manifest: Arc::new(manifest),
+            attributes: Attributes {
+                id: version.id,
+                ..head.attributes
+            },
+            version_id: has_versions.then_some(version.id),
+            part_count,
+            range,
+            transports: Transports::default(),
+            body: Box::new(SourceBody {
+                response,
+                remaining_bytes: range.1 - range.0,
+            }),
+        })
+    }
+
+    /// Serves an authorized query that found nothing here. Only a query for the parts of an object
+    /// that was passed through can be helped, by copying the object.
+    pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
+        let IndexQuery::ObjectParts {
+            key,
+            version: version @ PASSED_THROUGH,
+            id,
+            ..
+        } = &mut query
+        else {
+            return Ok(IndexResponse::ObjectParts(None));
+        };
+        let key = key.clone();
+        self.fetch(&key, Some(id.to_ref()))
+            .await
+            .map_err(AccessError::from)?;
+        if let Some(view) = self.find_local(&key, id.to_ref()).await? {
+            (*version, *id) = (view.manifest.version, view.attributes.id);
+        }
+        self.query(GroupSelector::ForKey(&key), query).await
+    }
+}
+
+fn unavailable(error: impl Into<ImportError>) -> ReadError {
+    AccessError::from(error.into()).into()
+}
+
+/// Parses `bytes FIRST-LAST/SIZE` into a half-open range.
+fn parse_content_range(text: &str) -> Option<(u64, u64)> {
+    let (first, last) = text
+        .strip_prefix("bytes ")?
+        .split_once('/')?
+        .0
+        .split_once('-')?;
+    let (start, end) = (
+        first.parse().ok()?,
+        last.parse::<u64>().ok()?.checked_add(1)?,
+    );
+    (start < end).then_some((start, end))
+}
+
+/// The source's response, which must have exactly the announced length.
+struct SourceBody {
+    response: Response,
+    remaining_bytes: u64,
+}
+
+#[async_trait::async_trait]
+impl BodyStream for SourceBody {
+    async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
+        if self.remaining_bytes == 0 {
+            return None;
+        }
+        let error = match self.response.next_chunk().await {
+            Ok(Some(chunk)) if chunk.len() as u64 <= self.remaining_bytes => {
+                self.remaining_bytes -= chunk.len() as u64;
+                return Some(Ok(chunk));
+            }
+            Ok(_) => RemoteError::InvalidResponse("the body has the wrong length".to_owned()),
+            Err(error) => error,
+        };
+        self.remaining_bytes = 0;
+        Some(Err(unavailable(error)))
+    }
+}

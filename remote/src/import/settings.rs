@@ -1,0 +1,229 @@
+//! Copies a bucket's settings from the source's S3 API to this cluster's, so that they get the same
+//! validation as a client's request.
+
+use crate::client::{Method, RemoteClient, RemoteError};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::Serialize;
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_ops::checksum::{self, Hasher};
+use tenfour_types::xml::{element_text, elements, has_root};
+use tenfour_types::{ChecksumKind, Versioning};
+
+/// A bucket setting.
+struct Setting {
+    subresource: &'static str,
+    /// The root element; empty for JSON. Stores that lack a setting may respond with a listing.
+    root: &'static str,
+    /// The setting is in use only if it has this element.
+    required_element: &'static str,
+    /// Why the setting is never copied.
+    obstacle: Option<&'static str>,
+}
+
+const fn setting(
+    subresource: &'static str,
+    root: &'static str,
+    required_element: &'static str,
+    obstacle: Option<&'static str>,
+) -> Setting {
+    Setting {
+        subresource,
+        root,
+        required_element,
+        obstacle,
+    }
+}
+
+const VERSIONING: Setting = setting("versioning", "VersioningConfiguration", "Status", None);
+const OBJECT_LOCK: Setting = setting(
+    "object-lock",
+    "ObjectLockConfiguration",
+    "ObjectLockEnabled",
+    None,
+);
+/// The policy is last, because it may deny further changes.
+const OTHER_SETTINGS: [Setting; 12] = [
+    setting(
+        "encryption",
+        "ServerSideEncryptionConfiguration",
+        "Rule",
+        None,
+    ),
+    setting("tagging", "Tagging", "Tag", None),
+    setting("cors", "CORSConfiguration", "CORSRule", None),
+    setting("lifecycle", "LifecycleConfiguration", "Rule", None),
+    setting("ownershipControls", "OwnershipControls", "Rule", None),
+    setting(
+        "publicAccessBlock",
+        "PublicAccessBlockConfiguration",
+        "BlockPublicPolicy",
+        None,
+    ),
+    setting(
+        "acl",
+        "AccessControlPolicy",
+        "Grant",
+        Some("its grantees are accounts of the source; use a bucket policy"),
+    ),
+    setting(
+        "notification",
+        "NotificationConfiguration",
+        "Event",
+        Some("its targets are the source's; configure targets here, and set it again"),
+    ),
+    setting(
+        "logging",
+        "BucketLoggingStatus",
+        "TargetBucket",
+        Some("its target bucket is at the source; set it again"),
+    ),
+    setting(
+        "replication",
+        "ReplicationConfiguration",
+        "Rule",
+        Some("its destinations are the source's; add a remote, and set it again"),
+    ),
+    setting(
+        "website",
+        "WebsiteConfiguration",
+        "",
+        Some("static website hosting is not supported"),
+    ),
+    setting("policy", "", "", None),
+];
+
+/// What became of a setting that the source has.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct SettingOutcome {
+    pub name: &'static str,
+    /// Why it was not carried over; `None` if it was.
+    pub problem: Option<String>,
+}
+
+/// A bucket behind an S3 API.
+#[derive(Clone, Copy)]
+pub struct S3Bucket<'a> {
+    pub client: &'a RemoteClient,
+    pub name: &'a str,
+}
+
+impl S3Bucket<'_> {
+    /// Returns whether versioning is enabled or suspended.
+    pub async fn is_versioned(&self) -> Result<bool, RemoteError> {
+        Ok(self.get(&VERSIONING).await?.is_some())
+    }
+
+    async fn get(&self, setting: &Setting) -> Result<Option<String>, RemoteError> {
+        let text = match self
+            .client
+            .request(Method::GET, self.name, "")
+            .query(setting.subresource, "")
+            .send()
+            .await
+        {
+            Ok(response) => response.text().await?,
+            Err(error) if matches!(error.status(), Some(404 | 405 | 501)) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let is_in_use = match setting.subresource {
+            "policy" => text.trim_start().starts_with('{'),
+            // Every bucket has a grant to its owner.
+            "acl" => elements(&text, "Grant").count() > 1,
+            _ => {
+                has_root(&text, setting.root)
+                    && (setting.required_element.is_empty()
+                        || elements(&text, setting.required_element).next().is_some())
+            }
+        };
+        Ok(is_in_use.then_some(text))
+    }
+
+    async fn put(&self, setting: &Setting, text: String) -> Result<(), RemoteError> {
+        let mut hasher = Hasher::new(ChecksumKind::Crc32);
+        hasher.update(text.as_bytes());
+        let request = self
+            .client
+            .request(Method::PUT, self.name, "")
+            .query(setting.subresource, "")
+            .header(
+                checksum::header(ChecksumKind::Crc32),
+                &BASE64.encode(hasher.finish().value),
+            );
+        request.body(text).send().await.map(drop)
+    }
+}
+
+/// Copies the settings that `existing_settings` lacks. Fails if versioning or object lock cannot be
+/// copied, since the versions need them.
+pub async fn copy_settings(
+    source: S3Bucket<'_>,
+    target: S3Bucket<'_>,
+    existing_settings: &BucketSettings,
+) -> Result<Vec<SettingOutcome>, RemoteError> {
+    let mut outcomes = Vec::new();
+    let mut report = |name, problem: Option<&str>| {
+        outcomes.push(SettingOutcome {
+            name,
+            problem: problem.map(str::to_owned),
+        });
+    };
+    let kept = Some("the bucket already has this setting here");
+    if let Some(text) = source.get(&VERSIONING).await? {
+        let status = element_text(&text, "Status").unwrap_or_default();
+        if existing_settings.versioning == Versioning::Off {
+            let status = tenfour_types::xml::escape(&status);
+            target.put(&VERSIONING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
+        }
+        let is_same = existing_settings.versioning == Versioning::Off
+            || (existing_settings.versioning == Versioning::Enabled) == (status == "Enabled");
+        report(VERSIONING.subresource, kept.filter(|_| !is_same));
+        if element_text(&text, "MfaDelete").as_deref() == Some("Enabled") {
+            report("mfa-delete", Some("it is not supported; use object lock"));
+        }
+        if elements(&text, "ExcludedPrefixes")
+            .chain(elements(&text, "ExcludeFolders"))
+            .any(|content| content != "false")
+        {
+            report(
+                "versioning-exclusions",
+                Some("all keys of a bucket are versioned here"),
+            );
+        }
+    }
+    if let Some(text) = source.get(&OBJECT_LOCK).await? {
+        if existing_settings.object_lock.is_none() {
+            target.put(&OBJECT_LOCK, text).await?;
+        }
+        report(
+            OBJECT_LOCK.subresource,
+            kept.filter(|_| existing_settings.object_lock.is_some()),
+        );
+    }
+    for setting in &OTHER_SETTINGS {
+        let problem = match (source.get(setting).await, setting.obstacle) {
+            (Ok(None), _) => continue,
+            (Err(error), _) if error.is_transient() => return Err(error),
+            (Err(error), _) => Some(format!("failed to read it: {error}")),
+            (Ok(Some(_)), Some(obstacle)) => Some(obstacle.to_owned()),
+            (Ok(Some(_)), None)
+                if existing_settings
+                    .documents
+                    .contains_key(setting.subresource) =>
+            {
+                kept.map(str::to_owned)
+            }
+            (Ok(Some(text)), None) => match target.put(setting, text).await {
+                Ok(()) => None,
+                Err(RemoteError::Status {
+                    status: 400..=499 | 501,
+                    code,
+                    message,
+                }) => Some(format!("{code}: {message}")),
+                Err(error) => return Err(error),
+            },
+        };
+        report(setting.subresource, problem.as_deref());
+    }
+    Ok(outcomes)
+}

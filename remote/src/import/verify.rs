@@ -1,0 +1,231 @@
+//! Compares every version at the source with its copy.
+
+use super::copy::Original;
+use super::history::{SourceScan, SourceVersion};
+use super::{Import, ImportError};
+use crate::client::{Method, ObjectHead};
+use aws_lc_rs::digest::{Context, SHA256};
+use futures::{StreamExt as _, TryStreamExt as _};
+use serde::Serialize;
+use tenfour_metadata_client::api::ObjectView;
+use tenfour_metadata_client::api::index::{VersionListEntry, VersionsRequest};
+use tenfour_ops::OpError;
+use tenfour_ops::transfer::ReadRange;
+use tenfour_types::limits::LIST_KEYS_MAX;
+use tenfour_types::{Headers, ObjectKey, VersionRef};
+
+const CONCURRENT_LOOKUPS: usize = 64;
+const CONCURRENT_READS: usize = 4;
+/// Number of problems that a comparison names.
+const LISTED_PROBLEMS_MAX: usize = 100;
+
+/// The result of a comparison, in versions and delete markers.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Comparison {
+    pub equal: u64,
+    /// Deleted or overwritten by clients of this cluster.
+    pub changed_by_clients: u64,
+    pub missing: u64,
+    pub different: u64,
+    /// Imported, and deleted at the source since.
+    pub only_here: u64,
+    /// The first missing or different versions.
+    pub problems: Vec<Problem>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Problem {
+    pub key: String,
+    pub version_id: String,
+    pub reason: String,
+}
+
+enum Verdict {
+    Equal,
+    ChangedByClient,
+    Missing,
+    Different(&'static str),
+}
+
+impl Comparison {
+    pub fn is_complete(&self) -> bool {
+        self.missing + self.different == 0
+    }
+
+    fn add_problem(&mut self, key: String, version_id: String, reason: String) {
+        if self.problems.len() < LISTED_PROBLEMS_MAX {
+            self.problems.push(Problem {
+                key,
+                version_id,
+                reason,
+            });
+        }
+    }
+}
+
+impl Import {
+    /// Compares ids, kinds, sizes, ETags and times. If `reads_data` is set, also reads both copies,
+    /// and compares their metadata and bytes. Tags and locks are not compared, because clients may
+    /// have changed them.
+    pub async fn verify(
+        &self,
+        reads_data: bool,
+        on_progress: impl Fn(&Comparison),
+    ) -> Result<Comparison, ImportError> {
+        let (mut comparison, mut scan) = (Comparison::default(), SourceScan::all(self, None));
+        // Counted first, so that versions which arrive meanwhile are not taken for surplus ones.
+        let imported_count = self.count_imported_versions().await?;
+        loop {
+            let page = scan.next_page().await?;
+            let versions = page.histories.iter().flat_map(|history| {
+                history
+                    .versions
+                    .iter()
+                    .map(|version| (&history.key, *version))
+            });
+            let mut verdicts = futures::stream::iter(versions)
+                .map(|(key, version)| async move {
+                    self.compare(key, version, reads_data)
+                        .await
+                        .map(|verdict| (key, version.id, verdict))
+                })
+                .buffered(if reads_data {
+                    CONCURRENT_READS
+                } else {
+                    CONCURRENT_LOOKUPS
+                });
+            while let Some((key, id, verdict)) = verdicts.try_next().await? {
+                let (count, reason) = match verdict {
+                    Verdict::Equal => (&mut comparison.equal, None),
+                    Verdict::ChangedByClient => (&mut comparison.changed_by_clients, None),
+                    Verdict::Missing => (&mut comparison.missing, Some("missing".to_owned())),
+                    Verdict::Different(property) => (
+                        &mut comparison.different,
+                        Some(format!("different {property}")),
+                    ),
+                };
+                *count += 1;
+                if let Some(reason) = reason {
+                    comparison.add_problem(key.to_string(), id.to_string(), reason);
+                }
+                on_progress(&comparison);
+            }
+            for (key, error) in &page.rejected_keys {
+                comparison.missing += 1;
+                comparison.add_problem(key.clone(), String::new(), error.to_string());
+            }
+            if page.end.is_none() {
+                comparison.only_here =
+                    imported_count.saturating_sub(comparison.equal + comparison.different);
+                return Ok(comparison);
+            }
+        }
+    }
+
+    async fn count_imported_versions(&self) -> Result<u64, ImportError> {
+        let (mut count, mut after) = (0, None);
+        loop {
+            let request = VersionsRequest {
+                bucket: self.bucket.id,
+                prefix: String::new(),
+                delimiter: None,
+                after: after.take(),
+                limit: LIST_KEYS_MAX as u32,
+                with_tags: false,
+            };
+            let (_, page) = self.metadata.list_versions(request).await?;
+            for entry in page.entries {
+                if let VersionListEntry::Version(version) = entry {
+                    count += u64::from(version.attributes.id.foreign.is_some());
+                    after = Some((version.key, Some(VersionRef::Id(version.attributes.id))));
+                }
+            }
+            if !page.is_truncated || after.is_none() {
+                return Ok(count);
+            }
+        }
+    }
+
+    async fn compare(
+        &self,
+        key: &ObjectKey,
+        version: SourceVersion,
+        reads_data: bool,
+    ) -> Result<Verdict, ImportError> {
+        let Some(view) = self.find_local(key, version.id.to_ref()).await? else {
+            let has_tombstone = self.key_state(key).await?.has_tombstone;
+            return Ok(if has_tombstone {
+                Verdict::ChangedByClient
+            } else {
+                Verdict::Missing
+            });
+        };
+        let ObjectView {
+            manifest,
+            attributes,
+            ..
+        } = &view;
+        Ok(match () {
+            () if attributes.id.foreign.is_none() => Verdict::ChangedByClient,
+            () if attributes.is_marker != version.is_marker => Verdict::Different("kind"),
+            () if manifest.size != version.size => Verdict::Different("size"),
+            () if version.etag.is_some_and(|etag| etag != manifest.etag) => {
+                Verdict::Different("ETag")
+            }
+            () if manifest.modified_ms != version.modified_ms => Verdict::Different("time"),
+            () if reads_data && !version.is_marker => self.compare_data(key, version).await?,
+            () => Verdict::Equal,
+        })
+    }
+
+    async fn compare_data(
+        &self,
+        key: &ObjectKey,
+        version: SourceVersion,
+    ) -> Result<Verdict, ImportError> {
+        let client = self.client().await?;
+        let mut response = Original {
+            import: self,
+            client: &client,
+            key,
+            version,
+        }
+        .request(Method::GET)
+        .send()
+        .await?;
+        let source_headers = ObjectHead::parse(&response)?.headers;
+        let [mut source_digest, mut local_digest] = [Context::new(&SHA256), Context::new(&SHA256)];
+        while let Some(chunk) = response.next_chunk().await? {
+            source_digest.update(&chunk);
+        }
+        let mut object = self
+            .backend
+            .get(self, key, Some(version.id.to_ref()), ReadRange::All)
+            .await
+            .map_err(OpError::from)?;
+        if let Some(encryption) = &object.attributes.encryption {
+            let data_key = self
+                .backend
+                .keys()
+                .unwrap_data_key(&self.backend.config(), encryption, None)
+                .await;
+            object.body.unlock(data_key.map_err(OpError::from)?);
+        }
+        while let Some(chunk) = object.body.next().await {
+            local_digest.update(&chunk.map_err(OpError::from)?);
+        }
+        let sorted = |Headers(mut headers): Headers| {
+            headers.sort_unstable();
+            headers
+        };
+        Ok(match () {
+            () if source_digest.finish().as_ref() != local_digest.finish().as_ref() => {
+                Verdict::Different("data")
+            }
+            () if sorted(source_headers) != sorted(object.manifest.headers.clone()) => {
+                Verdict::Different("metadata")
+            }
+            () => Verdict::Equal,
+        })
+    }
+}

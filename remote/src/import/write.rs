@@ -1,0 +1,148 @@
+//! Prepares changes whose result depends on versions that may not have arrived.
+//!
+//! A plain PUT needs nothing, and neither does a new delete marker: both are newer than anything
+//! that can arrive. They succeed while the source is down, and so does a plain DELETE.
+
+use super::{Import, ImportError};
+use std::time::Duration;
+use tenfour_metadata_client::api::index::DeleteConditions;
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
+use tenfour_ops::OpError;
+use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
+use tenfour_types::{ObjectKey, VersionRef, Versioning};
+
+/// How long a change waits for the versions that it depends on. Below the SDKs' read timeouts.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a command needs before it can be committed to a bucket that is being imported.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Dependency {
+    /// The key must not exist at the source.
+    Absence,
+    /// This version must be here; `None` is the current one.
+    Version(Option<VersionRef>),
+    /// The key must have a tombstone.
+    Tombstone,
+    /// All versions must be here, and then the key must have a tombstone.
+    HistoryAndTombstone,
+}
+
+impl Dependency {
+    pub fn of(command: &IndexCommand) -> Option<Self> {
+        match command {
+            IndexCommand::PutObject { precondition, .. }
+            | IndexCommand::PutVersion { precondition, .. }
+            | IndexCommand::CompleteUpload { precondition, .. }
+            | IndexCommand::CompleteVersion { precondition, .. } => match precondition {
+                Precondition::None => None,
+                Precondition::Absent => Some(Self::Absence),
+                _ => Some(Self::Version(None)),
+            },
+            IndexCommand::ChangeAttributes { version, .. } => Some(Self::Version(*version)),
+            IndexCommand::DeleteObject {
+                precondition: Precondition::None,
+                ..
+            } => Some(Self::Tombstone),
+            IndexCommand::DeleteObject { .. }
+            | IndexCommand::DeleteVersion {
+                version: Some(_), ..
+            } => Some(Self::HistoryAndTombstone),
+            IndexCommand::DeleteVersion {
+                conditions, marker, ..
+            } => {
+                let is_conditional = *conditions != DeleteConditions::default();
+                match marker.versioning {
+                    Versioning::Off if is_conditional => Some(Self::HistoryAndTombstone),
+                    Versioning::Off => Some(Self::Tombstone),
+                    _ => is_conditional.then_some(Self::Version(None)),
+                }
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Import {
+    /// Satisfies a command's dependency. `authorizer` is the client's, because a tombstone deletes a
+    /// key that has not arrived. After a crash, the key is either deleted or still complete.
+    pub async fn prepare(
+        &self,
+        authorizer: &dyn Authorize,
+        key: &ObjectKey,
+        dependency: Dependency,
+    ) -> Result<(), OpError> {
+        let unavailable = |error| OpError::from(AccessError::from(error));
+        match dependency {
+            Dependency::Absence => {
+                let exists = self.exists_only_at_source(key).await.map_err(unavailable)?;
+                return if exists {
+                    Err(OpError::PreconditionFailed)
+                } else {
+                    Ok(())
+                };
+            }
+            Dependency::Version(version) => {
+                return self.fetch(key, version).await.map_err(unavailable);
+            }
+            Dependency::HistoryAndTombstone => {
+                self.fetch_history(key).await.map_err(unavailable)?;
+            }
+            Dependency::Tombstone => {}
+        }
+        let add_tombstone = |_: &AuthorizedBucket, _| IndexCommand::AddImportTombstone {
+            bucket: self.bucket.id,
+            key: key.clone(),
+        };
+        self.backend
+            .commit(authorizer, key, &add_tombstone)
+            .await
+            .map(drop)
+    }
+
+    async fn exists_only_at_source(&self, key: &ObjectKey) -> Result<bool, ImportError> {
+        let state = self.key_state(key).await?;
+        if state.has_tombstone || state.has_versions {
+            return Ok(false);
+        }
+        Ok(self
+            .history(key)
+            .await?
+            .versions
+            .first()
+            .is_some_and(|version| !version.is_marker))
+    }
+
+    /// Brings a version here, and with it all newer ones.
+    pub async fn fetch(
+        &self,
+        key: &ObjectKey,
+        version: Option<VersionRef>,
+    ) -> Result<(), ImportError> {
+        let state = self.key_state(key).await?;
+        let is_here = match version {
+            Some(version) if state.has_versions => self.find_local(key, version).await?.is_some(),
+            _ => state.has_versions,
+        };
+        if is_here || state.has_tombstone {
+            return Ok(());
+        }
+        let mut history = self.history(key).await?;
+        let position = history
+            .versions
+            .iter()
+            .position(|candidate| version.is_none_or(|version| version.matches(candidate.id)));
+        history
+            .versions
+            .truncate(position.map_or(0, |position| position + 1));
+        self.pull_on_demand(history, state, FETCH_TIMEOUT).await
+    }
+
+    async fn fetch_history(&self, key: &ObjectKey) -> Result<(), ImportError> {
+        let state = self.key_state(key).await?;
+        if state.has_tombstone {
+            return Ok(());
+        }
+        self.pull_on_demand(self.history(key).await?, state, FETCH_TIMEOUT)
+            .await
+    }
+}

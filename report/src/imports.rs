@@ -1,0 +1,217 @@
+//! Reports the progress of imports.
+
+use crate::units::{ByteSize, format_remaining, now_ms};
+use futures::future::join_all;
+use serde_json::{Value, json};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_types::BucketName;
+
+/// An unfinished import without a checkpoint for this long is not running. It exceeds the time
+/// after which another gateway takes over from a dead one.
+const STALLED_AFTER_MS: u64 = 90_000;
+
+#[derive(Clone, Debug)]
+pub struct ImportStatus {
+    pub bucket: BucketName,
+    pub progress: ImportProgress,
+}
+
+/// Returns the imports in the cached configuration, sorted by bucket. If the progress of one cannot
+/// be read, that is its error.
+pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
+    let config = metadata.config();
+    let bucket_ids = config.buckets_with_document(IMPORT_DOCUMENT);
+    let buckets: Vec<_> = bucket_ids
+        .keys()
+        .filter_map(|id| config.bucket_by_id(*id))
+        .cloned()
+        .collect();
+    let queries = buckets.into_iter().map(|bucket| async move {
+        let response = metadata
+            .query(
+                IMPORT_PROGRESS_GROUP,
+                IndexQuery::ImportProgress { bucket: bucket.id },
+            )
+            .await;
+        let progress = match response.map(|response| response.response) {
+            Ok(IndexResponse::ImportProgress(Some(progress))) => *progress,
+            Ok(_) => ImportProgress {
+                updated_ms: now_ms(),
+                ..ImportProgress::default()
+            },
+            Err(error) => ImportProgress {
+                error: format!("failed to read the progress: {error}"),
+                ..ImportProgress::default()
+            },
+        };
+        ImportStatus {
+            bucket: bucket.name,
+            progress,
+        }
+    });
+    let mut imports = join_all(queries).await;
+    imports.sort_by(|a, b| a.bucket.cmp(&b.bucket));
+    imports
+}
+
+impl ImportStatus {
+    /// Returns `copying`, `interrupted`, `copied`, or `incomplete` if the pass ended with failures.
+    pub fn state(&self) -> &'static str {
+        match self.progress.copied.is_done {
+            true if self.progress.failed_keys > 0 => "incomplete",
+            true => "copied",
+            false if self.interruption().is_some() => "interrupted",
+            false => "copying",
+        }
+    }
+
+    fn interruption(&self) -> Option<&str> {
+        let ImportProgress {
+            error,
+            updated_ms,
+            copied,
+            ..
+        } = &self.progress;
+        match error.as_str() {
+            "" if !copied.is_done && now_ms().saturating_sub(*updated_ms) > STALLED_AFTER_MS => {
+                Some("no gateway is working on it")
+            }
+            "" => None,
+            error => Some(error),
+        }
+    }
+
+    /// Describes what needs an operator's attention.
+    pub fn problem(&self) -> Option<String> {
+        let (bucket, failed_keys) = (&self.bucket, self.progress.failed_keys);
+        match self.interruption() {
+            Some(reason) => Some(format!("the import into {bucket} is interrupted: {reason}")),
+            None => (failed_keys > 0).then(|| format!("the import into {bucket} failed for {failed_keys} keys; see `tenfour import status`")),
+        }
+    }
+
+    /// Estimates from the bytes that are left or, while none are received, from the versions.
+    pub fn seconds_left(&self) -> Option<u64> {
+        let ImportProgress {
+            counted,
+            copied,
+            versions_per_second,
+            bytes_per_second,
+            ..
+        } = &self.progress;
+        let by_bytes = counted
+            .bytes
+            .saturating_sub(copied.bytes)
+            .checked_div(*bytes_per_second);
+        let by_versions = counted
+            .versions
+            .saturating_sub(copied.versions)
+            .checked_div(*versions_per_second);
+        by_bytes
+            .or(by_versions)
+            .filter(|_| counted.is_done && self.state() == "copying")
+    }
+
+    /// Returns the share of the bytes that is done, once the source has been counted.
+    pub fn percent(&self) -> Option<u64> {
+        let ImportProgress {
+            counted, copied, ..
+        } = &self.progress;
+        let percent =
+            (u128::from(copied.bytes) * 100 / u128::from(counted.bytes.max(1))).min(99) as u64;
+        counted
+            .is_done
+            .then_some(if copied.is_done { 100 } else { percent })
+    }
+
+    pub fn to_text(&self) -> String {
+        let ImportProgress {
+            source,
+            counted,
+            copied,
+            bytes_per_second,
+            ..
+        } = &self.progress;
+        let at_least = if counted.is_done { "" } else { "at least " };
+        let mut text = format!(
+            "import {source} into {}: {}, {} of {at_least}{} versions, {} of {at_least}{}",
+            self.bucket,
+            self.state(),
+            copied.versions,
+            counted.versions.max(copied.versions),
+            ByteSize(copied.bytes),
+            ByteSize(counted.bytes.max(copied.bytes)),
+        );
+        if self.state() == "copying" {
+            text.extend(self.percent().map(|percent| format!(" ({percent} %)")));
+            text.push_str(&format!(", {}/s", ByteSize(*bytes_per_second)));
+            text.extend(
+                self.seconds_left()
+                    .map(|seconds| format!(", about {} left", format_remaining(seconds))),
+            );
+        }
+        text
+    }
+
+    pub fn as_json(&self) -> Value {
+        let progress = &self.progress;
+        json!({
+            "bucket": self.bucket.as_str(), "source": progress.source, "state": self.state(), "error": self.interruption(),
+            "versions_done": progress.copied.versions, "bytes_done": progress.copied.bytes,
+            "versions_total": progress.counted.versions, "bytes_total": progress.counted.bytes, "is_counted": progress.counted.is_done,
+            "percent": self.percent(), "bytes_per_second": progress.bytes_per_second, "seconds_left": self.seconds_left(),
+            "unverified_versions": progress.unverified_versions, "failed_keys": progress.failed_keys,
+            "failures": progress.failures.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect::<Vec<_>>(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_metadata_client::api::index::ImportScan;
+
+    #[test]
+    fn estimate_needs_a_count_and_a_running_job() {
+        let scan = |bytes, is_done| ImportScan {
+            bytes,
+            is_done,
+            ..ImportScan::default()
+        };
+        let progress = ImportProgress {
+            updated_ms: now_ms(),
+            counted: scan(1000, true),
+            copied: scan(400, false),
+            bytes_per_second: 20,
+            ..ImportProgress::default()
+        };
+        let status = |progress| ImportStatus {
+            bucket: BucketName::new("photos").unwrap(),
+            progress,
+        };
+        let running = status(progress.clone());
+        assert_eq!(
+            (running.seconds_left(), running.percent(), running.problem()),
+            (Some(30), Some(40), None)
+        );
+        assert_eq!(
+            status(ImportProgress {
+                counted: scan(1000, false),
+                ..progress.clone()
+            })
+            .seconds_left(),
+            None
+        );
+        let stalled = status(ImportProgress {
+            updated_ms: 1,
+            ..progress
+        });
+        assert_eq!(
+            (stalled.state(), stalled.seconds_left()),
+            ("interrupted", None)
+        );
+        assert!(stalled.problem().is_some());
+    }
+}
