@@ -1,5 +1,6 @@
 //! `tenfour import`: starts, watches, verifies and ends the import of a bucket.
 
+mod iam;
 mod start;
 
 use super::admin::MasterKeyArguments;
@@ -62,10 +63,16 @@ pub enum ImportCommand {
         #[arg(long, value_parser = BucketName::new)]
         bucket: BucketName,
     },
+    /// Import MinIO's users, groups, policies and service accounts, with their access keys; exit
+    /// status 1 if any is skipped.
+    ///
+    /// Nothing that exists is overwritten, so the command is safe to repeat.
+    Iam(iam::IamArguments),
 }
 
 pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
     match command {
+        ImportCommand::Iam(arguments) => iam::run(session, arguments).await,
         ImportCommand::Start(arguments) => start::run(session, *arguments).await,
         ImportCommand::Status { bucket, wait } => status(session, bucket.as_ref(), wait).await,
         ImportCommand::Verify {

@@ -12,6 +12,7 @@ mod handles;
 mod heal;
 mod host_names;
 mod import;
+mod import_iam;
 mod join;
 mod messages;
 mod metrics;

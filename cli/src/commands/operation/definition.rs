@@ -97,9 +97,14 @@ impl Operation {
         matches!(self, Self::Status { arguments, .. } if arguments.required_tolerance().is_some())
     }
 
-    /// Whether this is disaster recovery, when no gateway works.
+    /// Whether this is disaster recovery, when no gateway works, or an import of users, which
+    /// reads a local file and can grant any right to buckets.
     pub(super) fn needs_cluster_key(&self) -> bool {
-        matches!(self, Self::Admin { command, .. } if matches!(**command, AdminCommand::RestoreMetadata(_)))
+        match self {
+            Self::Admin { command, .. } => matches!(**command, AdminCommand::RestoreMetadata(_)),
+            Self::Import { command, .. } => matches!(command, ImportCommand::Iam(_)),
+            _ => false,
+        }
     }
 
     /// Returns `None` if the operation runs only once. Each run is authorized again.

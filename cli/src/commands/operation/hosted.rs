@@ -232,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn every_command_but_the_restore_is_offered() {
+    fn every_command_that_needs_no_cluster_key_is_offered() {
         let (definitions, paths) = (definitions(), openapi_paths());
         let names = leaves(&definitions).into_iter().map(|(name, _)| name);
         let missing_names: Vec<_> = names
             .filter(|name| !paths.contains_key(&format!("{PATH_PREFIX}{name}")))
             .collect();
-        assert_eq!(missing_names, ["admin/restore-metadata"]);
+        assert_eq!(missing_names, ["admin/restore-metadata", "import/iam"]);
     }
 
     #[test]

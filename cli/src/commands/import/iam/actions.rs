@@ -1,0 +1,191 @@
+//! Maps MinIO's policy actions to those that govern the same requests here.
+//!
+//! tenfour uses Amazon's actions. MinIO has the same names, but checks some of them for other
+//! requests: its `s3:GetObject`, for example, also covers old versions.
+
+use std::collections::BTreeSet;
+
+pub(super) const ALL_S3: &str = "s3:*";
+
+/// MinIO's actions on objects.
+const OBJECT_ACTIONS: &[&str] = &[
+    "s3:AbortMultipartUpload",
+    "s3:BypassGovernanceRetention",
+    "s3:DeleteObject",
+    "s3:DeleteObjectTagging",
+    "s3:DeleteObjectVersion",
+    "s3:DeleteObjectVersionTagging",
+    "s3:GetObject",
+    "s3:GetObjectAttributes",
+    "s3:GetObjectLegalHold",
+    "s3:GetObjectRetention",
+    "s3:GetObjectTagging",
+    "s3:GetObjectVersion",
+    "s3:GetObjectVersionAttributes",
+    "s3:GetObjectVersionForReplication",
+    "s3:GetObjectVersionTagging",
+    "s3:ListMultipartUploadParts",
+    "s3:PutObject",
+    "s3:PutObjectLegalHold",
+    "s3:PutObjectRetention",
+    "s3:PutObjectTagging",
+    "s3:PutObjectVersionTagging",
+    "s3:ReplicateDelete",
+    "s3:ReplicateObject",
+    "s3:ReplicateTags",
+    "s3:RestoreObject",
+];
+
+/// MinIO's actions on buckets, except its extensions of S3.
+const BUCKET_ACTIONS: &[&str] = &[
+    "s3:CreateBucket",
+    "s3:DeleteBucket",
+    "s3:DeleteBucketCors",
+    "s3:DeleteBucketPolicy",
+    "s3:GetBucketCors",
+    "s3:GetBucketLocation",
+    "s3:GetBucketNotification",
+    "s3:GetBucketObjectLockConfiguration",
+    "s3:GetBucketPolicy",
+    "s3:GetBucketPolicyStatus",
+    "s3:GetBucketTagging",
+    "s3:GetBucketVersioning",
+    "s3:GetEncryptionConfiguration",
+    "s3:GetLifecycleConfiguration",
+    "s3:GetReplicationConfiguration",
+    "s3:HeadBucket",
+    "s3:ListAllMyBuckets",
+    "s3:ListBucket",
+    "s3:ListBucketMultipartUploads",
+    "s3:ListBucketVersions",
+    "s3:PutBucketCors",
+    "s3:PutBucketNotification",
+    "s3:PutBucketObjectLockConfiguration",
+    "s3:PutBucketPolicy",
+    "s3:PutBucketTagging",
+    "s3:PutBucketVersioning",
+    "s3:PutEncryptionConfiguration",
+    "s3:PutLifecycleConfiguration",
+    "s3:PutReplicationConfiguration",
+];
+
+/// Actions that allow no request in MinIO, but would here.
+const INEFFECTIVE_ACTIONS: &[&str] = &[
+    "s3:DeleteBucketCors",
+    "s3:DeleteObjectVersion",
+    "s3:DeleteObjectVersionTagging",
+    "s3:GetObjectVersion",
+    "s3:GetObjectVersionTagging",
+    "s3:HeadBucket",
+    "s3:PutObjectVersionTagging",
+];
+
+/// A MinIO action, and another action here whose requests it also allows or denies.
+const ALSO_COVERS: &[(&str, &str)] = &[
+    ("s3:DeleteObject", "s3:DeleteObjectVersion"),
+    ("s3:DeleteObjectTagging", "s3:DeleteObjectVersionTagging"),
+    ("s3:GetBucketPolicy", "s3:GetBucketAcl"),
+    ("s3:GetObject", "s3:GetObjectVersion"),
+    ("s3:GetObjectTagging", "s3:GetObjectVersionTagging"),
+    ("s3:ListBucket", "s3:ListBucketVersions"),
+    ("s3:PutObjectTagging", "s3:PutObjectVersionTagging"),
+];
+
+/// A MinIO action, and another action here that would circumvent a `Deny` of it.
+const ALSO_DENIES: &[(&str, &str)] = &[
+    ("s3:DeleteBucketCors", "s3:PutBucketCors"),
+    ("s3:GetBucketPolicy", "s3:GetObjectAcl"),
+    ("s3:GetBucketPolicy", "s3:GetObjectVersionAcl"),
+    ("s3:PutBucketPolicy", "s3:PutBucketAcl"),
+    ("s3:PutBucketPolicy", "s3:PutBucketOwnershipControls"),
+    ("s3:PutBucketPolicy", "s3:PutBucketPublicAccessBlock"),
+    ("s3:PutBucketPolicy", "s3:PutObjectAcl"),
+    ("s3:PutBucketPolicy", "s3:PutObjectVersionAcl"),
+];
+
+pub(super) type Actions = BTreeSet<&'static str>;
+
+fn all() -> impl Iterator<Item = &'static str> {
+    OBJECT_ACTIONS.iter().chain(BUCKET_ACTIONS).copied()
+}
+
+pub(super) fn is_object_action(action: &str) -> bool {
+    OBJECT_ACTIONS.contains(&action)
+}
+
+/// Returns the MinIO actions that any of the patterns covers.
+pub(super) fn matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Actions {
+    let mut actions = Actions::new();
+    for pattern in patterns {
+        actions.extend(all().filter(|action| matches(pattern, action)));
+        // MinIO makes this exception only for the exact name.
+        if pattern == "s3:GetObjectVersion" {
+            actions.insert("s3:GetObject");
+        }
+    }
+    actions
+}
+
+pub(super) fn all_except(actions: &Actions) -> Actions {
+    all().filter(|action| !actions.contains(action)).collect()
+}
+
+/// Returns what to allow here in place of these MinIO actions.
+pub(super) fn to_allow(minio_actions: &Actions) -> Actions {
+    let actions = minio_actions.iter().copied();
+    actions
+        .filter(|action| !INEFFECTIVE_ACTIONS.contains(action))
+        .chain(implied_by(minio_actions, ALSO_COVERS))
+        .collect()
+}
+
+/// Returns what to deny here in place of these MinIO actions.
+pub(super) fn to_deny(minio_actions: &Actions) -> Actions {
+    let actions = minio_actions.iter().copied();
+    actions
+        .chain(implied_by(minio_actions, ALSO_COVERS))
+        .chain(implied_by(minio_actions, ALSO_DENIES))
+        .collect()
+}
+
+fn implied_by(
+    actions: &Actions,
+    table: &'static [(&'static str, &'static str)],
+) -> impl Iterator<Item = &'static str> {
+    let rows = table.iter().filter(|(action, _)| actions.contains(action));
+    rows.map(|(_, implied_action)| *implied_action)
+}
+
+/// Matches a pattern with the wildcards `*` and `?` against an ASCII name.
+pub(super) fn matches(pattern: &str, name: &str) -> bool {
+    // Element N says whether the pattern so far matches the first N bytes of the name.
+    let mut is_match = vec![false; name.len() + 1];
+    is_match[0] = true;
+    for symbol in pattern.bytes() {
+        if symbol == b'*' {
+            let shortest_match = is_match.iter().position(|is_match| *is_match);
+            is_match[shortest_match.unwrap_or(name.len() + 1)..].fill(true);
+        } else {
+            for (index, byte) in name.bytes().enumerate().rev() {
+                is_match[index + 1] = is_match[index] && (symbol == b'?' || symbol == byte);
+            }
+            is_match[0] = false;
+        }
+    }
+    is_match[name.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcards_match_as_in_minio() {
+        for pattern in ["*", "s3:*", "s3:Get*t", "s3:?etObject", "s3:GetObject**"] {
+            assert!(matches(pattern, "s3:GetObject"), "{pattern}");
+        }
+        for pattern in ["", "s3:Get", "s3:getobject", "s3:GetObject?", "admin:*"] {
+            assert!(!matches(pattern, "s3:GetObject"), "{pattern}");
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Reads the archive that `mc admin cluster iam export` writes.
+
+use anyhow::{Context, Result, bail, ensure};
+use flate2::bufread::DeflateDecoder;
+use rawzip::{CompressionMethod, ZipArchive};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use tenfour_ops::dates::parse_iso_date;
+use tenfour_report::units::ByteSize;
+
+/// Limit on the size of the archive, and on that of its contents.
+const EXPORT_BYTES_MAX: u64 = 256 << 20;
+const ASSETS_DIR: &str = "iam-assets";
+
+/// The contents of JSON files, by file name.
+type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Export {
+    pub policies: BTreeMap<String, Value>,
+    /// By access key, which in MinIO is also the user's name.
+    pub users: BTreeMap<String, User>,
+    pub groups: BTreeMap<String, Group>,
+    /// By access key.
+    pub service_accounts: BTreeMap<String, ServiceAccount>,
+    pub user_mappings: BTreeMap<String, Mapping>,
+    pub group_mappings: BTreeMap<String, Mapping>,
+    /// The policies of LDAP and OpenID users and groups.
+    pub external_mappings: BTreeMap<String, Mapping>,
+    pub unknown_files: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct User {
+    #[serde(default)]
+    pub secret_key: String,
+    pub status: Status,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Group {
+    pub status: Status,
+    pub members: Option<BTreeSet<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ServiceAccount {
+    pub parent: String,
+    #[serde(default)]
+    pub secret_key: String,
+    pub status: Status,
+    /// Groups that apply in addition to the parent's.
+    pub groups: Option<BTreeSet<String>>,
+    pub claims: Option<BTreeMap<String, Value>>,
+    /// Limits the parent's rights.
+    pub session_policy: Option<Value>,
+    pub expiration: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+pub(super) enum Status {
+    #[serde(rename = "enabled", alias = "on", alias = "")]
+    Enabled,
+    #[serde(rename = "disabled", alias = "off")]
+    Disabled,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Mapping {
+    /// Policy names, separated by commas.
+    pub policy: String,
+}
+
+impl Mapping {
+    pub fn policies(&self) -> impl Iterator<Item = &str> {
+        let names = self.policy.split(',').map(str::trim);
+        names.filter(|name| !name.is_empty())
+    }
+}
+
+impl ServiceAccount {
+    pub fn claim(&self, name: &str) -> Option<&Value> {
+        self.claims.as_ref()?.get(name)
+    }
+
+    /// Returns the policy that limits the rights that the account has from its parent.
+    pub fn limiting_policy(&self) -> Result<Option<&Value>> {
+        let Some(policy) = &self.session_policy else {
+            let is_limited = self
+                .claim("sa-policy")
+                .is_some_and(|kind| kind != "inherited-policy");
+            ensure!(!is_limited, "its policy is missing from the export");
+            return Ok(None);
+        };
+        // MinIO stores a policy without version and statements when an account's policy is removed.
+        let is_blank = policy["Version"] == ""
+            && (policy["Statement"].is_null() || policy["Statement"] == json!([]));
+        Ok((!is_blank).then_some(policy))
+    }
+
+    pub fn expires_at_ms(&self) -> Result<Option<u64>> {
+        match self.expiration.as_deref() {
+            // MinIO writes Go's zero time, or the Unix epoch, for an account that does not expire.
+            None | Some("0001-01-01T00:00:00Z") => Ok(None),
+            Some(text) => {
+                let time_ms = parse_iso_date(text)
+                    .with_context(|| format!("its expiry date {text:?} is invalid"))?;
+                Ok((time_ms > 0).then_some(time_ms))
+            }
+        }
+    }
+}
+
+impl Export {
+    /// Reads an archive, a directory that it was unpacked into, or standard input for `-`.
+    pub fn read(path: &Path) -> Result<Self> {
+        let mut budget_bytes = EXPORT_BYTES_MAX;
+        let files = if path == Path::new("-") {
+            unzip(&read_within(std::io::stdin(), &mut budget_bytes)?)?
+        } else if path.is_dir() {
+            read_dir(path)?
+        } else {
+            unzip(&read_within(File::open(path)?, &mut budget_bytes)?)?
+        };
+        Self::parse(files)
+    }
+
+    /// Every file that can restrict a user is required: without it, users could gain rights.
+    fn parse(mut files: Files) -> Result<Self> {
+        let mut export = Self {
+            users: take_file(&mut files, "users.json")?,
+            policies: take_file(&mut files, "policies.json")?,
+            groups: take_file(&mut files, "groups.json")?,
+            service_accounts: take_file(&mut files, "svcaccts.json")?,
+            user_mappings: take_file(&mut files, "user_mappings.json")?,
+            group_mappings: take_file(&mut files, "group_mappings.json")?,
+            ..Self::default()
+        };
+        for name in ["stsuser_mappings.json", "stsgroup_mappings.json"] {
+            if files.contains_key(name) {
+                export
+                    .external_mappings
+                    .extend(take_file(&mut files, name)?);
+            }
+        }
+        export.unknown_files = files.into_keys().collect();
+        Ok(export)
+    }
+}
+
+fn take_file<T: DeserializeOwned>(files: &mut Files, name: &str) -> Result<BTreeMap<String, T>> {
+    let bytes = files.remove(name).with_context(|| {
+        format!("it has no {ASSETS_DIR}/{name}; create it with `mc admin cluster iam export ALIAS`")
+    })?;
+    let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    let entries: Option<_> =
+        serde_json::from_slice(json).with_context(|| format!("{name} is invalid"))?;
+    Ok(entries.unwrap_or_default())
+}
+
+/// Reads to the end, and subtracts the size from the budget.
+fn read_within(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let size = reader.take(*budget_bytes + 1).read_to_end(&mut bytes)?;
+    *budget_bytes = budget_bytes
+        .checked_sub(size as u64)
+        .with_context(|| format!("it is larger than {}", ByteSize(EXPORT_BYTES_MAX)))?;
+    Ok(bytes)
+}
+
+/// Excludes the `._NAME` files that macOS adds to archives.
+fn is_asset(file_name: &str) -> bool {
+    file_name.ends_with(".json") && !file_name.starts_with('.')
+}
+
+fn unzip(bytes: &[u8]) -> Result<Files> {
+    let archive = ZipArchive::from_slice(bytes).context("it is not a complete ZIP archive")?;
+    let (mut files, mut budget_bytes) = (Files::new(), EXPORT_BYTES_MAX);
+    let mut headers = archive.entries();
+    while let Some(header) = headers.next_entry()? {
+        // An archive that was packed again may have other directories, or Windows' separator.
+        let path = String::from_utf8_lossy(header.file_path().as_ref()).into_owned();
+        let name = path.rsplit(['/', '\\']).next().unwrap_or_default();
+        if !is_asset(name) {
+            continue;
+        }
+        let entry = archive.get_entry(header.wayfinder())?;
+        let decoder: Box<dyn Read> = match header.compression_method() {
+            CompressionMethod::STORE => Box::new(entry.data()),
+            CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.data())),
+            _ => {
+                bail!("{name:?} is not compressed with Deflate; unpack it, and pass the directory")
+            }
+        };
+        let contents = read_within(entry.verifying_reader(decoder), &mut budget_bytes)
+            .with_context(|| format!("failed to unpack {name:?}"))?;
+        ensure!(
+            files.insert(name.to_owned(), contents).is_none(),
+            "it contains {name:?} more than once; import one export at a time"
+        );
+    }
+    Ok(files)
+}
+
+fn read_dir(dir: &Path) -> Result<Files> {
+    let assets_dir = dir.join(ASSETS_DIR);
+    let (mut files, mut budget_bytes) = (Files::new(), EXPORT_BYTES_MAX);
+    for entry in std::fs::read_dir(if assets_dir.is_dir() {
+        &assets_dir
+    } else {
+        dir
+    })? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if is_asset(&name) {
+            let contents = read_within(File::open(entry.path())?, &mut budget_bytes)?;
+            files.insert(name, contents);
+        }
+    }
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rawzip::ZipArchiveWriter;
+    use std::io::Write;
+
+    const USERS: &str = r#"{"alice": {"secretKey": "secret12", "status": "disabled"}}"#;
+
+    /// Returns an archive with these files and, under `prefix`, empty ones for all but the users.
+    fn archive(prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
+        let empty_paths = [
+            "policies",
+            "groups",
+            "svcaccts",
+            "user_mappings",
+            "group_mappings",
+        ]
+        .map(|name| format!("{prefix}{name}.json"));
+        let empty_files = empty_paths.iter().map(|path| (path.as_str(), "null"));
+        let mut bytes = Vec::new();
+        let mut archive = ZipArchiveWriter::new(&mut bytes);
+        for (path, text) in empty_files.chain(files.iter().copied()) {
+            let (mut entry, config) = archive.new_file(path).start().unwrap();
+            let mut writer = config.wrap(&mut entry);
+            writer.write_all(text.as_bytes()).unwrap();
+            let (_, descriptor) = writer.finish().unwrap();
+            entry.finish(descriptor).unwrap();
+        }
+        archive.finish().unwrap();
+        bytes
+    }
+
+    fn parse(bytes: &[u8]) -> Result<Export> {
+        Export::parse(unzip(bytes)?)
+    }
+
+    #[test]
+    fn repacked_archive_is_read() {
+        let users_with_bom = format!("\u{feff}{USERS}\r\n");
+        let files = [
+            ("export/iam-assets/users.json", users_with_bom.as_str()),
+            ("__MACOSX/export/iam-assets/._users.json", "\0"),
+            ("export/iam-assets/roles.json", "{}"),
+        ];
+        let export = parse(&archive("export/iam-assets/", &files)).unwrap();
+        assert_eq!(export.users["alice"].secret_key, "secret12");
+        assert!(export.users["alice"].status == Status::Disabled);
+        assert_eq!(export.unknown_files, ["roles.json"]);
+    }
+
+    #[test]
+    fn incomplete_ambiguous_or_damaged_archive_is_rejected() {
+        let intact = archive("", &[("users.json", USERS)]);
+        assert!(parse(&intact).is_ok());
+        let mut damaged = intact.clone();
+        let secret_offset = intact.windows(8).position(|bytes| bytes == b"secret12");
+        damaged[secret_offset.unwrap()] = b'S';
+        for bytes in [
+            damaged,
+            intact[..intact.len() / 2].to_vec(),
+            archive("", &[]),
+            archive("", &[("a/users.json", USERS), ("b/users.json", USERS)]),
+            archive("", &[("users.json", &USERS.replace("disabled", "locked"))]),
+        ] {
+            assert!(parse(&bytes).is_err());
+        }
+    }
+
+    #[test]
+    fn reading_stops_at_the_budget() {
+        let mut budget_bytes = 5;
+        assert!(read_within(&b"abc"[..], &mut budget_bytes).is_ok());
+        assert!(read_within(std::io::repeat(0), &mut budget_bytes).is_err());
+    }
+}

@@ -1,0 +1,195 @@
+//! `tenfour import iam`: creates MinIO's users, groups, policies and service accounts here, so that
+//! applications keep their access keys and gain no rights.
+
+mod actions;
+mod export;
+mod plan;
+mod policy;
+#[cfg(test)]
+mod tests;
+
+use crate::commands::session::{Session, outln};
+use anyhow::{Context, Result, bail, ensure};
+use export::Export;
+use plan::{Item, Kind, Outcome, Plan};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use tenfour_access::directory::escape_unprintable;
+use tenfour_daemon::exit::CheckFailed;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::IdentityChange;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
+
+/// A commit is closed once its documents reach this size.
+const BATCH_BYTES: usize = 128 << 10;
+/// Maximum number of attempts when other changes to users or policies interfere.
+const ATTEMPTS_MAX: usize = 10;
+
+/// Options of `tenfour import iam`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct IamArguments {
+    /// The ZIP archive from `mc admin cluster iam export`, a directory that it was unpacked into, or
+    /// `-` for standard input.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Show what would be imported, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// The name of MinIO's root user (MINIO_ROOT_USER). Its service accounts are imported with
+    /// access to all buckets; without this option they are skipped.
+    #[arg(long, value_name = "NAME")]
+    root_user: Option<String>,
+}
+
+/// Fails after the report if any entry of the export is skipped.
+pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
+    let export = Export::read(&arguments.file)
+        .with_context(|| format!("failed to read the export {}", arguments.file.display()))?;
+    let root_user = arguments.root_user.as_deref();
+    if let Some(name) = root_user {
+        ensure!(
+            !export.users.contains_key(name),
+            "--root-user {name} names an ordinary user of the export; pass MinIO's MINIO_ROOT_USER"
+        );
+    }
+    let metadata = session.metadata().await?;
+    let mut created_earlier = BTreeSet::new();
+    for _ in 0..ATTEMPTS_MAX {
+        let config = metadata.refresh_config().await?;
+        let Plan { mut items, steps } =
+            plan::plan(&export, root_user, &config, tenfour_kms::now_s());
+        for item in &mut items {
+            let id = (item.kind, item.name.clone());
+            if item.outcome == Outcome::Created {
+                created_earlier.insert(id);
+            } else if item.outcome == Outcome::Unchanged && created_earlier.contains(&id) {
+                item.outcome = Outcome::Created;
+            }
+        }
+        let revision = config.identities.revision;
+        if arguments.dry_run || commit(session, &metadata, revision, steps).await? {
+            return report(session, items, arguments.dry_run);
+        }
+    }
+    bail!("too many concurrent changes to users, groups or policies: run the import again")
+}
+
+/// Merges consecutive steps. Of several versions of a document in a batch, the last is kept.
+fn batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
+    let mut batches = Vec::new();
+    let mut steps = steps.into_iter().peekable();
+    while steps.peek().is_some() {
+        let (mut documents, mut put_users, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+        while let Some(step) = steps.next_if(|_| bytes < BATCH_BYTES) {
+            for (key, text) in step.documents {
+                bytes += text.as_ref().map_or(0, String::len);
+                bytes -= documents
+                    .insert(key, text)
+                    .flatten()
+                    .map_or(0, |old| old.len());
+            }
+            for key in step.put_users {
+                bytes += key.access_key.len() + key.secret_key.len() + key.display_name.len();
+                put_users.push(key);
+            }
+        }
+        batches.push(IdentityChange {
+            documents: documents.into_iter().collect(),
+            put_users,
+            ..IdentityChange::default()
+        });
+    }
+    batches
+}
+
+/// Commits the steps, which were planned at `revision`. Returns false if another change came
+/// between; the steps before it stay committed.
+async fn commit(
+    session: &Session,
+    metadata: &Metadata,
+    revision: u64,
+    steps: Vec<IdentityChange>,
+) -> Result<bool> {
+    let batches = batches(steps);
+    let batch_count = batches.len();
+    for (index, batch) in batches.into_iter().enumerate() {
+        session.progress(|| format!("importing: {} %", 100 * index / batch_count));
+        let change = IdentityChange {
+            revision: revision + index as u64,
+            ..batch
+        };
+        let reply = metadata.cluster_command(ClusterCommand::ChangeIdentities { change });
+        match reply
+            .await
+            .context("the import is incomplete; run it again")?
+        {
+            Ok(_) => {}
+            Err(ClusterRejection::IdentitiesChanged) => return Ok(false),
+            Err(ClusterRejection::TooManyBuckets | ClusterRejection::SettingTooLong) => bail!(
+                "LimitExceeded: the import is incomplete, because the cluster has reached its \
+                 limit on users, access keys and buckets; remove some, and run it again"
+            ),
+            Err(rejection) => bail!("the import is incomplete: {rejection}"),
+        }
+    }
+    Ok(true)
+}
+
+fn report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<()> {
+    items.sort_by(|left, right| (left.kind, &left.name).cmp(&(right.kind, &right.name)));
+    let count = |kind: Option<Kind>, outcome: Outcome| {
+        let of_kind = items
+            .iter()
+            .filter(|item| kind.is_none_or(|kind| item.kind == kind));
+        of_kind.filter(|item| item.outcome == outcome).count()
+    };
+    let outcomes = [Outcome::Created, Outcome::Unchanged, Outcome::Skipped];
+    let kinds: BTreeSet<Kind> = items.iter().map(|item| item.kind).collect();
+    let format_row = |kind: Kind| {
+        let counts = outcomes.map(|outcome| count(Some(kind), outcome).to_string());
+        [label(kind).to_owned()].into_iter().chain(counts).collect()
+    };
+    let created_title = if is_dry_run { "to create" } else { "created" };
+    let rows: Vec<Vec<String>> = kinds.into_iter().map(format_row).collect();
+    session.table(&["kind", created_title, "unchanged", "skipped"], &rows);
+    for (title, is_skipped) in [("Differences from MinIO:", false), ("Skipped:", true)] {
+        let mut noted_items = items
+            .iter()
+            .filter(|item| {
+                (item.outcome == Outcome::Skipped) == is_skipped && !item.notes.is_empty()
+            })
+            .peekable();
+        if noted_items.peek().is_some() {
+            outln!(session, "\n{title}");
+        }
+        for item in noted_items {
+            for note in &item.notes {
+                let line = format!("  {} {}: {note}", label(item.kind), item.name);
+                session.print(escape_unprintable(&line));
+            }
+        }
+    }
+    if is_dry_run {
+        session.print("\nDry run: nothing was changed.");
+    }
+    let [created, unchanged, skipped] = outcomes.map(|outcome| count(None, outcome));
+    session.set_result(json!({
+        "dry_run": is_dry_run, "created": created, "unchanged": unchanged, "skipped": skipped, "items": items,
+    }));
+    if skipped > 0 {
+        return Err(CheckFailed.into());
+    }
+    Ok(())
+}
+
+fn label(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Policy => "policy",
+        Kind::Group => "group",
+        Kind::User => "user",
+        Kind::ServiceAccount => "service account",
+        Kind::Mapping => "mapping",
+        Kind::File => "file",
+    }
+}

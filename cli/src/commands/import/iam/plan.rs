@@ -1,0 +1,607 @@
+//! Works out which IAM entities and access keys an export needs, and which of them are missing.
+//!
+//! MinIO's users become IAM users, which own no buckets and have only the rights that their
+//! policies allow. Nothing that exists is changed, except that a user can gain access keys. An
+//! entity is skipped if one that it depends on is, since that one may hold a `Deny`.
+//!
+//! The documents are built directly, because MinIO has none of the IAM API's quotas on keys, groups
+//! and policies per user.
+
+use super::export::{Export, Mapping, ServiceAccount, Status};
+use super::policy::{self, Translation};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use rand::distr::{Alphanumeric, SampleString};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tenfour_access::Directory;
+use tenfour_access::directory::{
+    Document, Entity, Group, ManagedPolicy, PolicySet, PolicyVersion, User, document_key,
+    is_valid_user_name,
+};
+use tenfour_metadata_client::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
+use tenfour_metadata_client::api::{Config, User as AccessKey};
+use tenfour_ops::dates::iso_date;
+use tenfour_ops::requester::directory;
+use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
+
+/// The tag with MinIO's name for the user, on IAM users that have another name.
+const USER_NAME_TAG: &str = "minio-user";
+/// MinIO's built-in policies for administrators, which every export contains.
+const ADMIN_POLICIES: [&str; 2] = ["consoleAdmin", "diagnostics"];
+/// Claims that only the service accounts of LDAP and OpenID users have.
+const EXTERNAL_CLAIMS: [&str; 4] = ["ldapUser", "roleArn", "sub", "iss"];
+const EXTERNAL_IDENTITY_REASON: &str = "it is not among MinIO's own users and groups; for LDAP and \
+     OpenID identities, create a role with the same policies";
+const SECRET_KEY_BYTES: std::ops::RangeInclusive<usize> = 8..=1024;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Kind {
+    Policy,
+    Group,
+    User,
+    ServiceAccount,
+    Mapping,
+    File,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Outcome {
+    Created,
+    Unchanged,
+    Skipped,
+}
+
+/// What becomes of one entry of the export.
+#[derive(Debug, Serialize)]
+pub(super) struct Item {
+    pub kind: Kind,
+    /// The name in MinIO.
+    pub name: String,
+    pub outcome: Outcome,
+    /// Why the entry is skipped, or how it differs from the original.
+    pub notes: Vec<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub items: Vec<Item>,
+    /// Each step depends only on earlier ones, and must be committed atomically: an access key that
+    /// is in no user's document would count as a user that may own buckets.
+    pub steps: Vec<IdentityChange>,
+}
+
+/// `root_user` is the name of MinIO's root user, which an export does not identify.
+pub(super) fn plan(export: &Export, root_user: Option<&str>, config: &Config, now_s: u64) -> Plan {
+    let mut planner = Planner {
+        export,
+        root_user,
+        config,
+        directory: directory(config),
+        now_s,
+        plan: Plan::default(),
+        step: IdentityChange::default(),
+        claimed_documents: BTreeSet::new(),
+        policy_arns: BTreeMap::new(),
+        group_names: BTreeMap::new(),
+        memberships: BTreeMap::new(),
+    };
+    planner.add_all();
+    planner.plan
+}
+
+struct Planner<'a> {
+    export: &'a Export,
+    root_user: Option<&'a str>,
+    config: &'a Config,
+    directory: Arc<Directory>,
+    now_s: u64,
+    plan: Plan,
+    /// The changes for the current item.
+    step: IdentityChange,
+    /// Keys of the documents that earlier items stand for.
+    claimed_documents: BTreeSet<String>,
+    /// The policies that are not skipped, by their names in MinIO and by where they find the user's
+    /// name.
+    policy_arns: BTreeMap<(&'a str, UserName), String>,
+    /// The IAM names of the groups that are not skipped.
+    group_names: BTreeMap<&'a str, String>,
+    /// The groups of each user.
+    memberships: BTreeMap<&'a str, BTreeSet<&'a str>>,
+}
+
+/// Where a policy finds MinIO's name for the requester.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum UserName {
+    Own,
+    InTag,
+}
+
+impl UserName {
+    fn translate(self, policy: &Value) -> Result<Translation> {
+        match self {
+            Self::Own => policy::translate(policy, "aws:username"),
+            Self::InTag => policy::translate(policy, &format!("aws:PrincipalTag/{USER_NAME_TAG}")),
+        }
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn add_all(&mut self) {
+        let export = self.export;
+        for (name, policy) in &export.policies {
+            let mut mappings = export
+                .user_mappings
+                .values()
+                .chain(export.group_mappings.values());
+            if !ADMIN_POLICIES.contains(&name.as_str())
+                || mappings.any(|mapping| mapping.policies().any(|mapped| mapped == name))
+            {
+                self.item(Kind::Policy, name, |planner, notes| {
+                    let translation = UserName::Own.translate(policy)?;
+                    notes.extend(translation.notes);
+                    let iam_name = planner.iam_name::<ManagedPolicy>(name, notes);
+                    let arn = planner.put_policy(&iam_name, translation.text)?;
+                    planner.policy_arns.insert((name, UserName::Own), arn);
+                    Ok(())
+                });
+            }
+        }
+        for (name, group) in &export.groups {
+            for member in group.members.iter().flatten() {
+                self.memberships.entry(member).or_default().insert(name);
+            }
+            self.item(Kind::Group, name, |planner, notes| {
+                planner.add_group(name, notes)
+            });
+        }
+        let mut accounts_by_parent: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for (access_key, account) in &export.service_accounts {
+            let accounts = accounts_by_parent.entry(&account.parent).or_default();
+            accounts.push((access_key, account));
+        }
+        let mut add_accounts = |planner: &mut Self, name: &str, mut parent: Option<User>| {
+            for (access_key, account) in accounts_by_parent.remove(name).unwrap_or_default() {
+                planner.item(Kind::ServiceAccount, access_key, |planner, notes| {
+                    planner.add_service_account(access_key, account, parent.as_mut(), notes)
+                });
+            }
+        };
+        for name in export.users.keys() {
+            let user = self.item(Kind::User, name, |planner, notes| {
+                planner.add_user(name, notes)
+            });
+            add_accounts(self, name, user);
+        }
+        for account in export.service_accounts.values() {
+            add_accounts(self, &account.parent, None);
+        }
+        self.skip_leftovers();
+    }
+
+    fn skip_leftovers(&mut self) {
+        let export = self.export;
+        let user_mappings = export.user_mappings.iter();
+        let group_mappings = export.group_mappings.iter();
+        let external_mappings = user_mappings
+            .filter(|(name, _)| !export.users.contains_key(*name))
+            .chain(group_mappings.filter(|(name, _)| !export.groups.contains_key(*name)))
+            .chain(&export.external_mappings);
+        for (name, mapping) in external_mappings {
+            self.item::<()>(Kind::Mapping, name, |_, _| {
+                bail!("{EXTERNAL_IDENTITY_REASON} ({})", mapping.policy)
+            });
+        }
+        for name in &export.unknown_files {
+            self.item::<()>(Kind::File, name, |_, _| bail!("its contents are not known"));
+        }
+    }
+
+    /// Records an item with the changes that `add` makes. If `add` fails, the item is skipped.
+    fn item<T>(
+        &mut self,
+        kind: Kind,
+        name: &str,
+        add: impl FnOnce(&mut Self, &mut Vec<String>) -> Result<T>,
+    ) -> Option<T> {
+        let mut notes = Vec::new();
+        let result = add(self, &mut notes);
+        let step = std::mem::take(&mut self.step);
+        let outcome = match &result {
+            Err(error) => {
+                notes = vec![format!("{error:#}")];
+                Outcome::Skipped
+            }
+            Ok(_) if step.documents.is_empty() => Outcome::Unchanged,
+            Ok(_) => {
+                self.plan.steps.push(step);
+                Outcome::Created
+            }
+        };
+        self.plan.items.push(Item {
+            kind,
+            name: name.to_owned(),
+            outcome,
+            notes,
+        });
+        result.ok()
+    }
+
+    fn add_group(&mut self, name: &'a str, notes: &mut Vec<String>) -> Result<()> {
+        let iam_name = self.iam_name::<Group>(name, notes);
+        let group = Group {
+            entity: self.entity("AGPA", &iam_name),
+            rights: self.group_rights(name, UserName::Own, notes)?,
+        };
+        match self.directory.group(&iam_name) {
+            Ok(existing) if existing.rights == group.rights => {}
+            Ok(_) => return Err(conflict("group", &iam_name)),
+            Err(_) => self.create(&group)?,
+        }
+        self.group_names.insert(name, iam_name.to_ascii_lowercase());
+        Ok(())
+    }
+
+    fn group_rights(
+        &mut self,
+        name: &str,
+        user_name: UserName,
+        notes: &mut Vec<String>,
+    ) -> Result<PolicySet> {
+        let export = self.export;
+        let mut rights = self.rights(export.group_mappings.get(name), user_name, notes)?;
+        if export.groups[name].status == Status::Disabled {
+            notes.push(format!(
+                "the group {name} is disabled, which in MinIO denies its members everything; so \
+                 does the inline policy `disabled`"
+            ));
+            let deny = json!({ "Effect": "Deny", "Action": "*", "Resource": "*" });
+            let text = policy::document(&[deny]);
+            rights.inline.insert("disabled".to_owned(), text);
+        }
+        Ok(rights)
+    }
+
+    fn rights(
+        &mut self,
+        mapping: Option<&'a Mapping>,
+        user_name: UserName,
+        notes: &mut Vec<String>,
+    ) -> Result<PolicySet> {
+        let mut rights = PolicySet::default();
+        for name in mapping.into_iter().flat_map(Mapping::policies) {
+            let Some(policy) = self.export.policies.get(name) else {
+                notes.push(format!("its policy {name} does not exist in MinIO"));
+                continue;
+            };
+            let user_name = match policy::uses_user_name(policy) {
+                true => user_name,
+                false => UserName::Own,
+            };
+            let arn = self.policy_arns.get(&(name, user_name));
+            let arn = arn.with_context(|| format!("its policy {name} is skipped"))?;
+            rights.attached.insert(arn.clone());
+        }
+        Ok(rights)
+    }
+
+    /// Returns the user's document as it is after the import.
+    fn add_user(&mut self, name: &'a str, notes: &mut Vec<String>) -> Result<User> {
+        let original = &self.export.users[name];
+        let iam_name = self.iam_name::<User>(name, notes);
+        let user = self.user_with_rights_of(&iam_name, name, &BTreeSet::new(), notes)?;
+        let mut user = self.existing_or_new(user, name)?;
+        let is_enabled = original.status == Status::Enabled;
+        self.put_key(&mut user, name, &original.secret_key, is_enabled)?;
+        Ok(user)
+    }
+
+    /// An account with all of its parent's rights becomes another access key of the parent. Any
+    /// other becomes an IAM user with the parent's policies, since access keys have no policies.
+    fn add_service_account(
+        &mut self,
+        access_key: &str,
+        account: &'a ServiceAccount,
+        parent: Option<&mut User>,
+        notes: &mut Vec<String>,
+    ) -> Result<()> {
+        let parent_name = account.parent.as_str();
+        let has_claim = |name: &&str| account.claim(name).is_some();
+        ensure!(
+            !EXTERNAL_CLAIMS.iter().any(has_claim),
+            "its parent {parent_name} is an LDAP or OpenID user; create an IAM user or a role for \
+             the application"
+        );
+        ensure!(
+            !self.export.users.contains_key(access_key),
+            "a user has the same access key"
+        );
+        let parent_status = match (self.export.users.get(parent_name), &parent) {
+            (Some(original), Some(_)) => original.status,
+            (Some(_), None) => bail!("its parent {parent_name} is skipped"),
+            (None, _) if self.root_user == Some(parent_name) => Status::Enabled,
+            (None, _) => bail!(
+                "its parent {parent_name} is not in the export; if that is MinIO's root user, pass \
+                 --root-user {parent_name}"
+            ),
+        };
+        if parent_status == Status::Disabled {
+            notes.push(format!("disabled, because its parent {parent_name} is"));
+        }
+        let is_enabled = account.status == Status::Enabled && parent_status == Status::Enabled;
+        let (limit, expires_at_ms) = (account.limiting_policy()?, account.expires_at_ms()?);
+        let own_groups = account.groups.iter().flatten().map(String::as_str);
+        let parent_groups = self.memberships.get(parent_name);
+        let extra_groups: BTreeSet<&str> = own_groups
+            .filter(|group| parent_groups.is_none_or(|groups| !groups.contains(group)))
+            .collect();
+        let is_unrestricted = limit.is_none() && expires_at_ms.is_none() && extra_groups.is_empty();
+        let is_roots = parent.is_none();
+        if let Some(parent) = parent.filter(|_| is_unrestricted) {
+            return self.put_key(parent, access_key, &account.secret_key, is_enabled);
+        }
+
+        let iam_name = self.iam_name::<User>(access_key, notes);
+        let mut user = self.user_with_rights_of(&iam_name, parent_name, &extra_groups, notes)?;
+        if is_roots {
+            user.rights.attached = ["arn:aws:iam::aws:policy/AmazonS3FullAccess".to_owned()].into();
+            notes.push("has root's rights to buckets, but none to users or the cluster".to_owned());
+        }
+        if let Some(expires_at_ms) = expires_at_ms {
+            let date = iso_date(expires_at_ms);
+            ensure!(expires_at_ms / 1000 > self.now_s, "it expired at {date}");
+            let deny = json!({
+                "Effect": "Deny", "Action": "*", "Resource": "*",
+                "Condition": { "DateGreaterThanEqualsIfExists": { "aws:CurrentTime": date } },
+            });
+            let text = policy::document(&[deny]);
+            user.rights.inline.insert("expiry".to_owned(), text);
+        }
+        if let Some(limit) = limit {
+            let translation = UserName::InTag
+                .translate(limit)
+                .context("failed to translate its policy")?;
+            notes.extend(translation.notes);
+            let policy_name = format!("{iam_name}+boundary");
+            user.boundary = Some(self.put_policy(&policy_name, translation.text)?);
+        }
+        let mut user = self.existing_or_new(user, access_key)?;
+        self.put_key(&mut user, access_key, &account.secret_key, is_enabled)
+    }
+
+    /// Returns an IAM user without keys that has the policies and groups of a MinIO user.
+    fn user_with_rights_of(
+        &mut self,
+        iam_name: &str,
+        minio_name: &str,
+        extra_groups: &BTreeSet<&'a str>,
+        notes: &mut Vec<String>,
+    ) -> Result<User> {
+        let export = self.export;
+        let mut user = User {
+            entity: self.entity("AIDA", iam_name),
+            ..User::default()
+        };
+        let user_name = if iam_name == minio_name {
+            UserName::Own
+        } else {
+            let tags = &mut user.entity.tags;
+            tags.insert(USER_NAME_TAG.to_owned(), minio_name.to_owned());
+            UserName::InTag
+        };
+        let mut groups = extra_groups.clone();
+        groups.extend(self.memberships.get(minio_name).into_iter().flatten());
+        let mapping = export.user_mappings.get(minio_name);
+        if user_name == UserName::InTag {
+            let group_mappings = groups
+                .iter()
+                .filter_map(|name| export.group_mappings.get(*name));
+            for name in group_mappings.chain(mapping).flat_map(Mapping::policies) {
+                self.add_tag_variant(name);
+            }
+        }
+        user.rights = self.rights(mapping, user_name, notes)?;
+        for name in groups {
+            let group_name = self.group_names.get(name).cloned();
+            let group_name = group_name.with_context(|| format!("its group {name} is skipped"))?;
+            // The group's own item has the notes.
+            let needed_rights = self.group_rights(name, user_name, &mut Vec::new())?;
+            if needed_rights == self.group_rights(name, UserName::Own, &mut Vec::new())? {
+                user.groups.insert(group_name);
+            } else {
+                user.rights.attached.extend(needed_rights.attached);
+                user.rights.inline.extend(needed_rights.inline);
+            }
+        }
+        Ok(user)
+    }
+
+    /// If a policy uses the user's name, adds a copy that takes the name from [`USER_NAME_TAG`].
+    /// The copy is an item of its own, so the current item must have no changes yet.
+    fn add_tag_variant(&mut self, name: &'a str) {
+        let Some(policy) = self.export.policies.get(name) else {
+            return;
+        };
+        let Some(arn) = self.policy_arns.get(&(name, UserName::Own)) else {
+            return;
+        };
+        let iam_name = format!(
+            "{}+{USER_NAME_TAG}",
+            arn.rsplit('/').next().unwrap_or_default()
+        );
+        if policy::uses_user_name(policy)
+            && self
+                .claimed_documents
+                .insert(document_key::<ManagedPolicy>(&iam_name))
+        {
+            self.item(Kind::Policy, &iam_name, |planner, _| {
+                let arn = planner.put_policy(&iam_name, UserName::InTag.translate(policy)?.text)?;
+                planner.policy_arns.insert((name, UserName::InTag), arn);
+                Ok(())
+            });
+        }
+    }
+
+    /// Returns the cluster's document for `user`, if it has one with the same rights and this access
+    /// key. A user without the key is someone else, or had the key revoked.
+    fn existing_or_new(&self, user: User, access_key: &str) -> Result<User> {
+        let Ok(existing) = self.directory.user(user.name()).cloned() else {
+            self.check_absent(&user)?;
+            return Ok(user);
+        };
+        let name_tag = |user: &User| user.entity.tags.get(USER_NAME_TAG).cloned();
+        let is_same = existing.name() == user.name()
+            && existing.keys.contains_key(access_key)
+            && existing.owner.is_none()
+            && name_tag(&existing) == name_tag(&user)
+            && (&existing.rights, &existing.groups, &existing.boundary)
+                == (&user.rights, &user.groups, &user.boundary);
+        is_same
+            .then_some(existing)
+            .ok_or_else(|| conflict("user", user.name()))
+    }
+
+    /// Gives the user this access key, unless it has it.
+    fn put_key(
+        &mut self,
+        user: &mut User,
+        access_key: &str,
+        secret_key: &str,
+        is_enabled: bool,
+    ) -> Result<()> {
+        // These characters delimit the access key in signatures.
+        let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"/,=:".contains(&byte);
+        ensure!(
+            (1..=ACCESS_KEY_BYTES_MAX).contains(&access_key.len())
+                && access_key.bytes().all(is_allowed),
+            "an access key must be at most {ACCESS_KEY_BYTES_MAX} ASCII characters, without \
+             spaces and any of / , = :"
+        );
+        ensure!(
+            SECRET_KEY_BYTES.contains(&secret_key.len()),
+            "its secret key is missing, or is not {} to {} bytes long",
+            SECRET_KEY_BYTES.start(),
+            SECRET_KEY_BYTES.end()
+        );
+        if let Some(existing) = self.config.users.get(access_key) {
+            ensure!(
+                user.keys.contains_key(access_key),
+                "its access key belongs to the user {} here",
+                existing.display_name
+            );
+            ensure!(
+                existing.secret_key == secret_key && existing.enabled == is_enabled,
+                "its access key exists here with another secret or status, and is left as it is"
+            );
+            return Ok(());
+        }
+        let mut updated_user = user.clone();
+        updated_user.keys.insert(access_key.to_owned(), self.now_s);
+        self.put(&updated_user)?;
+        self.step.put_users.push(AccessKey {
+            access_key: access_key.to_owned(),
+            secret_key: secret_key.to_owned(),
+            display_name: user.name().to_owned(),
+            enabled: is_enabled,
+            root: false,
+        });
+        *user = updated_user;
+        Ok(())
+    }
+
+    /// Creates a managed policy, unless it exists. Returns its ARN.
+    fn put_policy(&mut self, name: &str, text: String) -> Result<String> {
+        let version = PolicyVersion {
+            text,
+            created_s: self.now_s,
+        };
+        let policy = ManagedPolicy {
+            entity: self.entity("ANPA", name),
+            description: Some("Imported from MinIO.".to_owned()),
+            updated_s: self.now_s,
+            versions: [(1, version)].into(),
+            default: 1,
+            next: 2,
+            is_builtin: false,
+        };
+        match self.directory.managed_policy(&policy.arn()) {
+            Ok(existing) if existing.text() == policy.text() => {}
+            Ok(_) => return Err(conflict("policy", name)),
+            Err(_) => self.create(&policy)?,
+        }
+        Ok(policy.arn())
+    }
+
+    /// Also finds documents that the directory cannot parse, and policies under another path.
+    fn check_absent<D: Document>(&self, document: &D) -> Result<()> {
+        let key = document_key::<D>(document.name());
+        match self.config.identities.documents.contains_key(&key) {
+            true => Err(conflict(D::KIND, document.name())),
+            false => Ok(()),
+        }
+    }
+
+    fn create<D: Document>(&mut self, document: &D) -> Result<()> {
+        self.check_absent(document)?;
+        self.put(document)
+    }
+
+    fn put<D: Document>(&mut self, document: &D) -> Result<()> {
+        let (key, text) = (
+            document_key::<D>(document.name()),
+            serde_json::to_string(document)?,
+        );
+        ensure!(
+            key.len() + text.len() <= IDENTITY_BYTES_MAX,
+            "the {} {} would have too many keys, groups and policies",
+            D::KIND,
+            document.name()
+        );
+        self.step.documents.push((key, Some(text)));
+        Ok(())
+    }
+
+    fn entity(&self, id_prefix: &str, name: &str) -> Entity {
+        let id = Alphanumeric.sample_string(&mut rand::rng(), 17);
+        Entity {
+            name: name.to_owned(),
+            path: "/".to_owned(),
+            id: format!("{id_prefix}{}", id.to_ascii_uppercase()),
+            created_s: self.now_s,
+            ..Entity::default()
+        }
+    }
+
+    /// Returns `name`, unless IAM does not allow it or an earlier entry has it: IAM's names ignore
+    /// case, and MinIO's do not. Names with the suffixes of generated policies are avoided, too.
+    fn iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
+        let lowercase_name = name.to_ascii_lowercase();
+        let is_reserved = lowercase_name
+            .rsplit_once('+')
+            .is_some_and(|(_, suffix)| suffix == "boundary" || suffix == USER_NAME_TAG);
+        if is_valid_user_name(name)
+            && !is_reserved
+            && self.claimed_documents.insert(document_key::<D>(name))
+        {
+            return name.to_owned();
+        }
+        let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
+        let stem: String = name.chars().take(48).map(replace_invalid).collect();
+        let mut checksum = flate2::Crc::new();
+        checksum.update(name.as_bytes());
+        let mut iam_name = format!("{stem}-{:08x}", checksum.sum());
+        while !self.claimed_documents.insert(document_key::<D>(&iam_name)) {
+            checksum.update(b"-");
+            iam_name = format!("{stem}-{:08x}", checksum.sum());
+        }
+        notes.push(format!("its name here is {iam_name}"));
+        iam_name
+    }
+}
+
+fn conflict(kind: &str, name: &str) -> anyhow::Error {
+    anyhow!("a different {kind} named {name} exists here; delete or rename it, and import again")
+}

@@ -1,0 +1,597 @@
+//! Translates a MinIO policy into one that allows the same requests here.
+//!
+//! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, a `Deny`
+//! is widened, and a note says so.
+
+use super::actions::{self, ALL_S3, Actions};
+use anyhow::{Context, Result, bail, ensure};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use tenfour_access::Policy;
+use tenfour_access::condition_keys::{KeyAvailability, availability};
+
+const S3_ARN_PREFIX: &str = "arn:aws:s3:::";
+/// The condition keys whose value in MinIO is the name of the user, or of a service account's
+/// parent.
+const USER_NAME_KEYS: [&str; 2] = ["aws:username", "aws:userid"];
+
+pub(super) struct Translation {
+    pub text: String,
+    /// What differs from the original.
+    pub notes: Vec<String>,
+}
+
+/// Condition values by operator and key.
+type Conditions = BTreeMap<String, BTreeMap<String, Value>>;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct Statement {
+    #[serde(default)]
+    sid: String,
+    effect: Effect,
+    action: Option<OneOrMany<String>>,
+    not_action: Option<OneOrMany<String>>,
+    resource: Option<OneOrMany<String>>,
+    not_resource: Option<OneOrMany<String>>,
+    condition: Option<Conditions>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+enum Effect {
+    Allow,
+    Deny,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum OneOrMany<T> {
+    Many(Vec<T>),
+    One(T),
+}
+
+impl<T> OneOrMany<T> {
+    fn as_slice(&self) -> &[T] {
+        match self {
+            Self::Many(values) => values,
+            Self::One(value) => std::slice::from_ref(value),
+        }
+    }
+}
+
+/// An element such as `Action` or `NotAction`. It is sorted, because MinIO exports lists in random
+/// order, and a repeated import must produce the same text.
+struct Element {
+    patterns: BTreeSet<String>,
+    is_negated: bool,
+}
+
+impl Element {
+    fn new(plain: Option<&OneOrMany<String>>, negated: Option<&OneOrMany<String>>) -> Result<Self> {
+        let [plain, negated] =
+            [plain, negated].map(|list| list.map(OneOrMany::as_slice).unwrap_or_default());
+        ensure!(
+            plain.is_empty() || negated.is_empty(),
+            "it has both an element and its negation, such as Action and NotAction"
+        );
+        Ok(Self {
+            patterns: plain.iter().chain(negated).cloned().collect(),
+            is_negated: !negated.is_empty(),
+        })
+    }
+
+    fn of(patterns: impl IntoIterator<Item = impl Into<String>>, is_negated: bool) -> Self {
+        Self {
+            patterns: patterns.into_iter().map(Into::into).collect(),
+            is_negated,
+        }
+    }
+
+    /// Sets the element `name`, or its negation. Returns false if the element matches nothing.
+    fn write(&self, statement: &mut Value, name: &str) -> bool {
+        match (self.is_negated, self.patterns.is_empty()) {
+            (false, true) => return false,
+            (false, false) => statement[name] = json!(self.patterns),
+            (true, false) => statement[format!("Not{name}")] = json!(self.patterns),
+            (true, true) if name == "Action" => statement[name] = json!([ALL_S3]),
+            (true, true) => statement[name] = json!([format!("{S3_ARN_PREFIX}*")]),
+        }
+        true
+    }
+}
+
+/// Translates `policy`. `user_name_key` is the condition key that has the MinIO user's name here.
+pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translation> {
+    let originals = OneOrMany::<Value>::deserialize(&policy["Statement"])?;
+    let (mut statements, mut notes, mut sids) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let originals = originals.as_slice().iter().filter(|json| !json.is_null());
+    for (position, json) in (1..).zip(originals) {
+        let context = || format!("statement {position} is invalid");
+        let original = Statement::deserialize(json).with_context(context)?;
+        let mut translator = Translator {
+            effect: original.effect,
+            user_name_key,
+            notes: Vec::new(),
+        };
+        let mut translated = translator.statement(&original).with_context(context)?;
+        let sid = original
+            .sid
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "");
+        if let Some(first) = translated.first_mut()
+            && !sid.is_empty()
+            && sids.insert(sid.clone())
+        {
+            first["Sid"] = json!(sid);
+        }
+        statements.extend(translated);
+        let label = |note| format!("statement {position} ({:?}): {note}", original.effect);
+        notes.extend(translator.notes.into_iter().map(label));
+    }
+    if statements.is_empty() {
+        // A policy needs a statement. This one matches no request.
+        statements.push(json!({ "Effect": "Deny", "NotAction": "*", "Resource": "*" }));
+    }
+    let text = document(&statements);
+    Policy::parse_identity(&text)?;
+    Ok(Translation { text, notes })
+}
+
+pub(super) fn document(statements: &[Value]) -> String {
+    json!({ "Version": "2012-10-17", "Statement": statements }).to_string()
+}
+
+/// Whether the policy's effect may depend on the user's name.
+pub(super) fn uses_user_name(policy: &Value) -> bool {
+    let text = policy.to_string().to_ascii_lowercase();
+    USER_NAME_KEYS.iter().any(|key| text.contains(key))
+}
+
+/// Translates one statement.
+struct Translator<'a> {
+    effect: Effect,
+    user_name_key: &'a str,
+    notes: Vec<String>,
+}
+
+impl Translator<'_> {
+    fn statement(&mut self, original: &Statement) -> Result<Vec<Value>> {
+        let minio_actions = Element::new(original.action.as_ref(), original.not_action.as_ref())?;
+        ensure!(!minio_actions.patterns.is_empty(), "it has no action");
+        let actions = self.actions(&minio_actions);
+        if actions.patterns.is_empty() && !actions.is_negated {
+            return Ok(Vec::new());
+        }
+        let resources = Element::new(original.resource.as_ref(), original.not_resource.as_ref())?;
+        if resources.patterns.is_empty() {
+            bail!("it has no resource");
+        }
+        let (Some(objects), Some(conditions)) = (
+            self.resources(&resources),
+            self.conditions(original.condition.as_ref()),
+        ) else {
+            return Ok(Vec::new());
+        };
+        let buckets = objects.patterns.iter().filter_map(|arn| buckets_of(arn));
+        let buckets = Element::of(buckets, objects.is_negated);
+        let both = Element::of(
+            objects.patterns.union(&buckets.patterns),
+            objects.is_negated,
+        );
+
+        let mut statements = Vec::new();
+        let mut add = |actions: &Element, resources: &Element, conditions: &Conditions| {
+            let mut statement = json!({ "Effect": format!("{:?}", self.effect) });
+            if !conditions.is_empty() {
+                statement["Condition"] = json!(conditions);
+            }
+            if actions.write(&mut statement, "Action")
+                && resources.write(&mut statement, "Resource")
+            {
+                statements.push(statement);
+            }
+        };
+        let is_exact = objects.patterns.iter().all(|arn| is_unambiguous(arn));
+        // `both` matches at least what the original does.
+        let is_restrictive = (self.effect == Effect::Deny) != objects.is_negated;
+        if is_exact || is_restrictive {
+            add(&actions, &both, &conditions);
+        } else if self.effect == Effect::Deny {
+            add(&actions, &Element::of([""; 0], true), &conditions);
+        } else {
+            let (object_actions, bucket_actions): (Actions, Actions) =
+                actions::to_allow(&actions::matching(&actions.patterns))
+                    .into_iter()
+                    .partition(|action| actions::is_object_action(action));
+            add(&Element::of(object_actions, false), &objects, &conditions);
+            add(&Element::of(bucket_actions, false), &buckets, &conditions);
+        }
+        // MinIO lets whoever may upload an object send tags with it. Only uploads have this key.
+        let has_action = |action: &str| actions.patterns.contains(action);
+        if self.effect == Effect::Allow
+            && has_action("s3:PutObject")
+            && !has_action("s3:PutObjectTagging")
+        {
+            let mut conditions = conditions;
+            let null_tests = conditions.entry("Null".to_owned()).or_default();
+            null_tests.insert("s3:ObjectCreationOperation".to_owned(), json!(["false"]));
+            add(
+                &Element::of(["s3:PutObjectTagging"], false),
+                &objects,
+                &conditions,
+            );
+        }
+        if !is_exact && objects.is_negated && self.effect == Effect::Deny {
+            let note = "its NotResource has wildcards within a bucket's name, so it denies its \
+                        actions on all resources";
+            self.notes.push(note.to_owned());
+        }
+        Ok(statements)
+    }
+
+    fn actions(&mut self, original: &Element) -> Element {
+        let listed = actions::matching(&original.patterns);
+        let covered = if original.is_negated {
+            actions::all_except(&listed)
+        } else {
+            listed.clone()
+        };
+        let has_pattern = |pattern: &str| original.patterns.contains(pattern);
+        if self.effect == Effect::Allow {
+            self.note_lost_actions(original);
+        }
+        match (self.effect, original.is_negated) {
+            // Here, `*` would include IAM and the cluster's administration.
+            (_, false) if has_pattern("*") || has_pattern(ALL_S3) => Element::of([ALL_S3], false),
+            (Effect::Allow, _) => Element::of(actions::to_allow(&covered), false),
+            // A `Deny` keeps its form, so that it also covers the actions that MinIO lacks.
+            (Effect::Deny, true) => Element::of(
+                &actions::to_allow(&listed) - &actions::to_deny(&covered),
+                true,
+            ),
+            (Effect::Deny, false) => {
+                let patterns = original.patterns.iter().map(String::as_str);
+                let s3_patterns: Vec<&str> = patterns
+                    .filter(|pattern| pattern.starts_with("s3:"))
+                    .collect();
+                let mut denied = Element::of(actions::to_deny(&covered), false);
+                denied.patterns.retain(|action| {
+                    !s3_patterns
+                        .iter()
+                        .any(|pattern| actions::matches(pattern, action))
+                });
+                denied
+                    .patterns
+                    .extend(s3_patterns.into_iter().map(str::to_owned));
+                denied
+            }
+        }
+    }
+
+    fn note_lost_actions(&mut self, allowed: &Element) {
+        if allowed.is_negated || allowed.patterns.contains("*") {
+            let note = "only its S3 actions are allowed, not MinIO's administrative ones";
+            return self.notes.push(note.to_owned());
+        }
+        let lost_actions: Vec<&str> = allowed
+            .patterns
+            .iter()
+            .filter(|pattern| actions::matching([*pattern]).is_empty())
+            .map(String::as_str)
+            .collect();
+        if !lost_actions.is_empty() {
+            let list = lost_actions.join(", ");
+            self.notes
+                .push(format!("left out actions that only MinIO has: {list}"));
+        }
+    }
+
+    /// Returns `None` if the statement is left out.
+    fn resources(&mut self, original: &Element) -> Option<Element> {
+        let mut resources = Element::of([""; 0], original.is_negated);
+        for arn in &original.patterns {
+            let arn = if arn == "*" { "arn:aws:s3:::*" } else { arn };
+            let is_valid = |arn: &String| {
+                arn.starts_with(S3_ARN_PREFIX) && is_valid_statement(arn, &json!({}))
+            };
+            if let Some(translated) = self.variables(arn).filter(is_valid) {
+                resources.patterns.insert(translated);
+                continue;
+            }
+            let mut note = |consequence: &str| {
+                self.notes.push(format!(
+                    "the resource {arn} has no equivalent, so {consequence}"
+                ));
+            };
+            match (self.effect, original.is_negated) {
+                (Effect::Allow, false) | (Effect::Deny, true) => note("it is left out"),
+                (Effect::Allow, true) => {
+                    note("the statement is left out");
+                    return None;
+                }
+                (Effect::Deny, false) => {
+                    let widened = arn
+                        .split_once("${")
+                        .map(|(literal_prefix, _)| format!("{literal_prefix}*"))
+                        .filter(is_valid)
+                        .unwrap_or_else(|| format!("{S3_ARN_PREFIX}*"));
+                    note(&format!("the statement denies {widened}"));
+                    resources.patterns.insert(widened);
+                }
+            }
+        }
+        Some(resources)
+    }
+
+    /// Returns `None` if the statement is left out.
+    fn conditions(&mut self, original: Option<&Conditions>) -> Option<Conditions> {
+        let mut conditions = Conditions::new();
+        for (operator, tests) in original.into_iter().flatten() {
+            for (key, values) in tests {
+                let translated = self.condition(operator, key, values).filter(|(key, _)| {
+                    // Both of `USER_NAME_KEYS` become the same key.
+                    conditions
+                        .get(operator)
+                        .is_none_or(|tests| !tests.contains_key(key))
+                });
+                if let Some((key, values)) = translated {
+                    let tests = conditions.entry(operator.clone()).or_default();
+                    tests.insert(key, values);
+                    continue;
+                }
+                let consequence = match self.effect {
+                    Effect::Allow => "the statement is left out",
+                    Effect::Deny => "the statement denies regardless of it",
+                };
+                self.notes.push(format!(
+                    "the condition {operator} on {key} has no equivalent, so {consequence}"
+                ));
+                if self.effect == Effect::Allow {
+                    return None;
+                }
+            }
+        }
+        Some(conditions)
+    }
+
+    fn condition(&self, operator: &str, key: &str, values: &Value) -> Option<(String, Value)> {
+        let lowercase_key = key.to_ascii_lowercase();
+        let is_supplied = matches!(
+            availability(key),
+            Some(KeyAvailability::General | KeyAvailability::Actions(_))
+        );
+        // `aws:principaltype` has other values here for service accounts.
+        let has_same_meaning = (key.starts_with("aws:") || key.starts_with("s3:"))
+            && lowercase_key != "aws:principaltype";
+        let key = match USER_NAME_KEYS.contains(&lowercase_key.as_str()) {
+            true => self.user_name_key,
+            false => (is_supplied && has_same_meaning).then_some(key)?,
+        };
+        let translate_value = |value: &Value| match value {
+            Value::String(text) => self.variables(text),
+            Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
+            _ => None,
+        };
+        let values = OneOrMany::<Value>::deserialize(values).ok()?;
+        let values = values.as_slice().iter().map(translate_value);
+        let values = json!(values.collect::<Option<BTreeSet<String>>>()?);
+        is_valid_statement("*", &json!({ operator: { key: values } }))
+            .then(|| (key.to_owned(), values))
+    }
+
+    /// Translates the policy variables in `text`. Returns `None` if one has no equivalent.
+    fn variables(&self, text: &str) -> Option<String> {
+        let mut parts = text.split("${");
+        let mut translated = parts.next()?.to_owned();
+        for part in parts {
+            let (key, rest) = part.split_once('}')?;
+            if !USER_NAME_KEYS.contains(&key) {
+                return None;
+            }
+            translated += &format!("${{{}}}{rest}", self.user_name_key);
+        }
+        Some(translated)
+    }
+}
+
+fn is_valid_statement(resource: &str, condition: &Value) -> bool {
+    let statement =
+        json!({ "Effect": "Deny", "Action": "*", "Resource": resource, "Condition": condition });
+    Policy::parse_identity(&document(&[statement])).is_ok()
+}
+
+/// Splits an ARN at the slash after the bucket's name. A variable may contain slashes, too.
+fn split_bucket(arn: &str) -> (&str, Option<&str>) {
+    let mut is_in_variable = false;
+    for (index, character) in arn.char_indices() {
+        match character {
+            '{' | '}' => is_in_variable = character == '{' && arn[..index].ends_with('$'),
+            '/' if !is_in_variable => return (&arn[..index], Some(&arn[index + 1..])),
+            _ => {}
+        }
+    }
+    (arn, None)
+}
+
+/// Returns a pattern for the buckets that `arn` matches in MinIO. There, the resource of a bucket
+/// is `NAME/`: `photos/*` includes the bucket `photos`, and `*-logs` matches no bucket.
+fn buckets_of(arn: &str) -> Option<&str> {
+    match split_bucket(arn) {
+        (bucket, Some(key)) => key.bytes().all(|byte| byte == b'*').then_some(bucket),
+        (bucket, None) => (bucket.ends_with('*') || !bucket.contains(['*', '?'])).then_some(bucket),
+    }
+}
+
+/// Whether `arn` and [`buckets_of`] it can share a statement, without either matching a bucket or
+/// an object that `arn` does not match in MinIO.
+fn is_unambiguous(arn: &str) -> bool {
+    match (split_bucket(arn).1, buckets_of(arn)) {
+        (None, buckets) => buckets.is_some(),
+        (Some(_), None) => true,
+        (Some(key), Some(buckets)) => {
+            let literal_part = if key.is_empty() {
+                buckets
+            } else {
+                buckets.trim_end_matches('*')
+            };
+            !literal_part.contains(['*', '?'])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use tenfour_access::{
+        ApplicablePolicies, Context, NamedPolicy, Principal, PrincipalKind, Request, decide,
+    };
+
+    fn statement(effect: &str, action: &str, resource: &str) -> Value {
+        json!({ "Effect": effect, "Action": [action], "Resource": [format!("{S3_ARN_PREFIX}{resource}")] })
+    }
+
+    fn with(mut statement: Value, name: &str, value: Value) -> Value {
+        statement[name] = value;
+        statement
+    }
+
+    fn negated(mut statement: Value, name: &str) -> Value {
+        let value = statement[name].take();
+        with(statement, &format!("Not{name}"), value)
+    }
+
+    fn translated(statements: &[Value]) -> Translation {
+        translate(&json!({ "Statement": statements }), "aws:username").unwrap()
+    }
+
+    /// Whether the policy allows the user `alice` the action.
+    fn allows(translation: &Translation, action: &str, resource: &str) -> bool {
+        let policy = NamedPolicy {
+            name: String::new(),
+            policy: Policy::parse_identity(&translation.text).unwrap(),
+        };
+        let policies = ApplicablePolicies {
+            identity: &[Arc::new(policy)],
+            ..ApplicablePolicies::default()
+        };
+        let principal = Principal {
+            kind: PrincipalKind::User,
+            name: Some("alice".to_owned()),
+            ..Principal::anonymous()
+        };
+        let request = Request {
+            principal: &principal,
+            action,
+            resource: &format!("{S3_ARN_PREFIX}{resource}"),
+            context: &Context::default(),
+        };
+        decide(&policies, &request).is_allowed
+    }
+
+    #[test]
+    fn administrative_actions_are_never_allowed() {
+        let admin_only = json!({ "Effect": "Allow", "Action": ["admin:*", "kms:*"] });
+        let all_but_put = negated(statement("Allow", "s3:PutObject", "*"), "Action");
+        for (original, allows_s3) in [
+            (admin_only, false),
+            (statement("Allow", "*", "*"), true),
+            (all_but_put, true),
+        ] {
+            let policy = translated(&[original]);
+            assert_eq!(allows(&policy, "s3:GetObject", "data/a"), allows_s3);
+            for action in ["iam:CreateUser", "tenfour:UpdateCluster", "kms:Decrypt"] {
+                assert!(!allows(&policy, action, "data"), "{action}");
+            }
+            assert_eq!(policy.notes.len(), 1);
+        }
+    }
+
+    #[test]
+    fn wildcards_in_bucket_names_match_no_more_than_in_minio() {
+        let policy = translated(&[statement("Allow", "s3:*", "*-logs/*")]);
+        assert!(allows(&policy, "s3:ListBucket", "web-logs"));
+        assert!(allows(&policy, "s3:GetObjectVersion", "web-logs/a"));
+        assert!(!allows(&policy, "s3:GetObject", "secret/web-logs"));
+        let policy = translated(&[statement("Allow", "s3:*", "*-logs")]);
+        assert!(!allows(&policy, "s3:DeleteBucket", "web-logs"));
+    }
+
+    #[test]
+    fn untranslatable_allow_is_left_out() {
+        let allow = statement("Allow", "s3:GetObject", "data/*");
+        let condition = json!({ "StringNotEquals": { "jwt:sub": ["guest"] } });
+        for original in [
+            with(allow, "Condition", condition),
+            statement("Allow", "s3:GetObject", "data/${ldap:user}*"),
+            negated(
+                statement("Allow", "s3:GetObject", "${jwt:sub}/*"),
+                "Resource",
+            ),
+        ] {
+            let policy = translated(&[original]);
+            assert!(!allows(&policy, "s3:GetObject", "data/a"));
+            assert_eq!(policy.notes.len(), 1);
+        }
+    }
+
+    #[test]
+    fn untranslatable_deny_is_widened() {
+        let deny = statement("Deny", "s3:GetObject", "data/*");
+        let condition = json!({ "ForAnyValue:StringEquals": { "aws:groups": ["interns"] } });
+        for original in [
+            with(deny, "Condition", condition),
+            statement("Deny", "s3:GetObject", "data/${jwt:sub}/*"),
+            negated(
+                statement("Deny", "s3:GetObject", "${jwt:sub}/*"),
+                "Resource",
+            ),
+            negated(statement("Deny", "s3:GetObject", "*-logs/*"), "Resource"),
+        ] {
+            let policy = translated(&[statement("Allow", "s3:*", "*"), original]);
+            assert!(!allows(&policy, "s3:GetObject", "data/web-logs"));
+            assert!(allows(&policy, "s3:PutObject", "data/web-logs"));
+            assert_eq!(policy.notes.len(), 1);
+        }
+    }
+
+    #[test]
+    fn deny_covers_actions_that_minio_lacks() {
+        for deny in [
+            statement("Deny", "s3:PutBucketPolicy", "data"),
+            statement("Deny", "s3:Put*", "data/*"),
+            negated(statement("Deny", "s3:GetObject", "data/*"), "Action"),
+        ] {
+            let policy = translated(&[statement("Allow", "s3:*", "*"), deny]);
+            assert!(!allows(&policy, "s3:PutBucketAcl", "data"));
+            assert!(allows(&policy, "s3:GetObject", "data/a"));
+            assert!(allows(&policy, "s3:PutBucketAcl", "other"));
+        }
+    }
+
+    #[test]
+    fn user_id_is_the_user_name() {
+        let policy = translated(&[statement("Allow", "s3:GetObject", "home/${aws:userid}/*")]);
+        assert!(allows(&policy, "s3:GetObject", "home/alice/a"));
+        assert!(!allows(&policy, "s3:GetObject", "home/bob/a"));
+    }
+
+    #[test]
+    fn text_does_not_depend_on_the_order_of_lists() {
+        let text = |actions: [&str; 2], prefixes: [&str; 2]| {
+            let condition = json!({ "StringLike": { "s3:prefix": prefixes } });
+            let original = with(statement("Deny", "", "*"), "Action", json!(actions));
+            translated(&[with(original, "Condition", condition)]).text
+        };
+        assert_eq!(
+            text(["s3:ListBucket", "s3:Put*"], ["a", "b"]),
+            text(["s3:Put*", "s3:ListBucket"], ["b", "a"])
+        );
+    }
+
+    #[test]
+    fn statement_with_an_unknown_element_is_rejected() {
+        let original = with(statement("Allow", "s3:*", "*"), "Principal", json!("bob"));
+        assert!(translate(&json!({ "Statement": [original] }), "aws:username").is_err());
+    }
+}

@@ -1,0 +1,229 @@
+//! Tests of the plan for an export. `cli/tests/cli/import_iam.rs` compares the resulting rights with
+//! those in a real MinIO.
+
+use super::*;
+use serde_json::Value;
+use std::sync::Arc;
+use tenfour_access::{ApplicablePolicies, Context, Request, decide};
+use tenfour_metadata_client::api::{Config, User};
+use tenfour_ops::requester::directory;
+
+/// 2027-01-15
+const NOW_S: u64 = 1_800_000_000;
+
+fn policy(action: &str) -> Value {
+    json!({ "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": [action], "Resource": ["arn:aws:s3:::*"] }] })
+}
+
+fn user() -> Value {
+    json!({ "secretKey": "secret12", "status": "enabled" })
+}
+
+fn account(parent: &str) -> Value {
+    json!({ "parent": parent, "secretKey": "secret12", "status": "on", "expiration": "1970-01-01T00:00:00Z" })
+}
+
+/// `alice` may read through her group, and has the service account `job`.
+fn sample() -> Value {
+    json!({
+        "policies": { "read": policy("s3:GetObject") },
+        "users": { "alice": user() },
+        "groups": { "staff": { "status": "enabled", "members": ["alice"] } },
+        "group_mappings": { "staff": { "policy": "read" } },
+        "service_accounts": { "job": account("alice") },
+    })
+}
+
+/// Applies the plan for `export` to `config`.
+fn import(export: &Value, config: &mut Config) -> Vec<Item> {
+    let export = serde_json::from_value(export.clone()).unwrap();
+    let Plan { items, steps } = plan::plan(&export, None, config, NOW_S);
+    for batch in batches(steps) {
+        apply(batch, config);
+        let directory = directory(config);
+        assert!(directory.users().all(|user| user.owner.is_none()));
+    }
+    items
+}
+
+fn apply(change: IdentityChange, config: &mut Config) {
+    let (mut users, mut identities) = (config.users.clone(), (*config.identities).clone());
+    users.extend(
+        change
+            .put_users
+            .into_iter()
+            .map(|user| (user.access_key.clone(), user)),
+    );
+    for (key, text) in change.documents {
+        identities.documents.set(key, text);
+    }
+    *config = Config {
+        users,
+        identities: Arc::new(identities),
+        ..Config::default()
+    };
+}
+
+fn names(items: &[Item], outcome: Outcome) -> Vec<&str> {
+    let items = items.iter().filter(|item| item.outcome == outcome);
+    items.map(|item| item.name.as_str()).collect()
+}
+
+fn may_read(config: &Config, access_key: &str, time: &str) -> bool {
+    let identity = directory(config).identity_for_key(access_key).unwrap();
+    let policies = ApplicablePolicies {
+        identity: &identity.policies,
+        boundary: identity.boundary.as_deref(),
+        ..ApplicablePolicies::default()
+    };
+    let mut context = Context::default();
+    context.add("aws:CurrentTime", time);
+    let request = Request {
+        principal: &identity.principal,
+        action: "s3:GetObject",
+        resource: "arn:aws:s3:::data/a",
+        context: &context,
+    };
+    decide(&policies, &request).is_allowed
+}
+
+#[test]
+fn repeated_import_adds_only_what_is_new() {
+    let (mut export, mut config) = (sample(), Config::default());
+    let items = import(&export, &mut config);
+    assert_eq!(
+        names(&items, Outcome::Created),
+        ["read", "staff", "alice", "job"]
+    );
+    export["service_accounts"]["new-job"] = account("alice");
+    let items = import(&export, &mut config);
+    assert_eq!(names(&items, Outcome::Created), ["new-job"]);
+    assert_eq!(names(&items, Outcome::Unchanged).len(), 4);
+    assert_eq!(directory(&config).user("alice").unwrap().keys.len(), 3);
+}
+
+#[test]
+fn what_differs_is_kept_and_its_dependents_are_skipped() {
+    let mut config = Config::default();
+    import(&sample(), &mut config);
+    let original = config.clone();
+    for (pointer, value, skipped) in [
+        (
+            "/policies/read",
+            policy("s3:*"),
+            &["read", "staff", "alice", "job"][..],
+        ),
+        (
+            "/groups/staff/status",
+            json!("disabled"),
+            &["staff", "alice", "job"],
+        ),
+        ("/groups/staff/members", json!([]), &["alice", "job"]),
+        (
+            "/users/alice/secretKey",
+            json!("another secret"),
+            &["alice", "job"],
+        ),
+        ("/service_accounts/job/status", json!("off"), &["job"]),
+    ] {
+        let mut export = sample();
+        *export.pointer_mut(pointer).unwrap() = value;
+        assert_eq!(
+            names(&import(&export, &mut config), Outcome::Skipped),
+            skipped
+        );
+        assert_eq!(config, original, "{pointer}");
+    }
+}
+
+#[test]
+fn existing_users_and_keys_are_not_taken_over() {
+    let root = User {
+        access_key: "admin".to_owned(),
+        secret_key: "secret12".to_owned(),
+        display_name: "root".to_owned(),
+        enabled: true,
+        root: true,
+    };
+    let keyless_user = json!({ "entity": { "name": "bob" } }).to_string();
+    let change = IdentityChange {
+        documents: vec![("user/bob".to_owned(), Some(keyless_user))],
+        put_users: vec![root],
+        ..IdentityChange::default()
+    };
+    let mut config = Config::default();
+    apply(change, &mut config);
+    let items = import(
+        &json!({ "users": { "admin": user(), "bob": user() } }),
+        &mut config,
+    );
+    assert_eq!(names(&items, Outcome::Skipped), ["admin", "bob"]);
+}
+
+#[test]
+fn service_account_expires() {
+    let (mut export, mut config) = (sample(), Config::default());
+    export["service_accounts"]["job"]["expiration"] = json!("2027-06-01T02:00:00+02:00");
+    import(&export, &mut config);
+    assert!(may_read(&config, "job", "2027-05-31T23:59:59Z"));
+    assert!(!may_read(&config, "job", "2027-06-01T00:00:00Z"));
+    assert!(may_read(&config, "alice", "2027-06-01T00:00:00Z"));
+}
+
+#[test]
+fn doubtful_service_accounts_are_skipped() {
+    for (field, value) in [
+        ("expiration", json!("2020-01-01T00:00:00Z")),
+        ("expiration", json!("soon")),
+        ("parent", json!("minioadmin")),
+        ("secretKey", json!("short")),
+        ("claims", json!({ "sa-policy": "embedded-policy" })),
+        ("claims", json!({ "ldapUser": "alice" })),
+        ("groups", json!(["cn=staff,dc=example"])),
+        (
+            "sessionPolicy",
+            json!({ "Statement": [{ "Effect": "Maybe" }] }),
+        ),
+    ] {
+        let (mut export, mut config) = (sample(), Config::default());
+        export["service_accounts"]["job"][field] = value;
+        assert_eq!(
+            names(&import(&export, &mut config), Outcome::Skipped),
+            ["job"],
+            "{field}"
+        );
+        assert!(!config.users.contains_key("job"));
+    }
+}
+
+#[test]
+fn external_identities_and_unusable_keys_are_listed() {
+    let export = json!({
+        "users": { "a b": user(), "jörg": user() },
+        "group_mappings": { "cn=staff": { "policy": "readwrite" } },
+        "external_mappings": { "uid=carol": { "policy": "readonly" } },
+    });
+    let items = import(&export, &mut Config::default());
+    assert_eq!(
+        names(&items, Outcome::Skipped),
+        ["a b", "jörg", "cn=staff", "uid=carol"]
+    );
+}
+
+#[test]
+fn large_export_is_committed_in_bounded_batches() {
+    let mut export = sample();
+    for number in 0..2000 {
+        export["users"][format!("user-{number}")] = user();
+    }
+    let parsed_export = serde_json::from_value(export.clone()).unwrap();
+    let batches = batches(plan::plan(&parsed_export, None, &Config::default(), NOW_S).steps);
+    assert!((2..10).contains(&batches.len()), "{}", batches.len());
+
+    // An import that was interrupted after its first batch is completed by the next one.
+    let mut config = Config::default();
+    apply(batches[0].clone(), &mut config);
+    let items = import(&export, &mut config);
+    assert!(names(&items, Outcome::Skipped).is_empty());
+    assert_eq!(config.users.len(), 2002);
+}

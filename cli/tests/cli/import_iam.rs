@@ -1,0 +1,172 @@
+//! Imports the users of a real MinIO, and compares what their keys may do on both sides.
+
+use crate::common::{TestCluster, TestDirectory, python_tool, tenfour_binary};
+use crate::minio::Minio;
+use serde_json::{Value, json};
+use std::path::Path;
+use std::process::Command;
+
+/// The secret key of all users and service accounts: the shortest that MinIO accepts.
+const SECRET_KEY: &str = "a b+c/d=";
+
+fn statement(effect: &str, actions: &[&str], resource: &str) -> Value {
+    json!({ "Effect": effect, "Action": actions, "Resource": [format!("arn:aws:s3:::{resource}")] })
+}
+
+/// Runs `mc admin` with the words of `line`. `SECRET` stands for the secret key.
+fn admin(minio: &Minio, line: &str) {
+    let words = line
+        .split(' ')
+        .map(|word| if word == "SECRET" { SECRET_KEY } else { word });
+    minio.mc(&["admin"].into_iter().chain(words).collect::<Vec<_>>());
+}
+
+fn create_policies(minio: &Minio) {
+    let mut list_own_prefix = statement("Allow", &["s3:ListBucket"], "data");
+    list_own_prefix["Condition"] = json!({ "StringLike": { "s3:prefix": ["${aws:username}/*"] } });
+    list_own_prefix["Sid"] = json!("list-own prefix");
+    let home = statement(
+        "Allow",
+        &["s3:GetObject", "s3:PutObject"],
+        "data/${aws:username}/*",
+    );
+    let versions = [
+        "s3:GetObjectVersion",
+        "s3:DeleteObjectVersion",
+        "s3:GetObjectVersionTagging",
+    ];
+    for (name, statements) in [
+        ("home", vec![home, list_own_prefix]),
+        ("data-bucket", vec![statement("Allow", &["s3:*"], "data/*")]),
+        (
+            "no-reads",
+            vec![statement(
+                "Deny",
+                &["s3:GetObject", "s3:DeleteObject"],
+                "data/alice/*",
+            )],
+        ),
+        ("no-logs", vec![statement("Deny", &["s3:*"], "web-logs/*")]),
+        (
+            "logs",
+            vec![statement("Allow", &["s3:Get*", "s3:List*"], "*-logs/*")],
+        ),
+        ("versions", vec![statement("Allow", &versions, "*")]),
+    ] {
+        let document = json!({ "Version": "2012-10-17", "Statement": statements });
+        std::fs::write(minio.path().join(name), document.to_string()).expect("a policy file");
+        admin(minio, &format!("policy create minio {name} {name}"));
+    }
+}
+
+/// Returns the access keys.
+fn create_identities(minio: &Minio) -> Vec<&'static str> {
+    let users = [
+        ("alice", ""),
+        ("Alice", ""),
+        ("bob@example.com", "readwrite no-reads no-logs"),
+        ("ops", "consoleAdmin"),
+        ("reader", "readonly"),
+        ("writer", "writeonly"),
+        ("tenant", "data-bucket"),
+        ("auditor", "logs"),
+        ("archivist", "versions"),
+        ("retired", "readwrite"),
+        ("suspended", "readwrite"),
+        ("nobody", ""),
+    ];
+    let accounts = [
+        ("alice-job", "alice"),
+        ("alice-expiring", "alice --expiry 2099-01-01"),
+        ("alice-limited", "alice --policy versions"),
+        ("bob-limited", "bob@example.com --policy data-bucket"),
+        ("reader-off", "reader"),
+        ("retired-job", "retired"),
+        ("root-job", "minio-root"),
+        ("root-limited", "minio-root --policy logs"),
+    ];
+    for (name, policies) in users {
+        admin(minio, &format!("user add minio {name} SECRET"));
+        if !policies.is_empty() {
+            admin(
+                minio,
+                &format!("policy attach minio {policies} --user {name}"),
+            );
+        }
+    }
+    for (key, options) in accounts {
+        let credentials = format!("--access-key {key} --secret-key SECRET");
+        admin(
+            minio,
+            &format!("user svcacct add minio {options} {credentials}"),
+        );
+    }
+    for line in [
+        "group add minio staff alice Alice",
+        "policy attach minio home --group staff",
+        "group add minio former suspended",
+        "group disable minio former",
+        "user disable minio retired",
+        "user svcacct disable minio reader-off",
+    ] {
+        admin(minio, line);
+    }
+    users.iter().chain(&accounts).map(|(key, _)| *key).collect()
+}
+
+/// Returns whether the import succeeded, and its report.
+fn import(cluster: &TestCluster, export: &Path, options: &[&str]) -> (bool, Value) {
+    let output = Command::new(tenfour_binary())
+        .args(["import", "iam", "--json", "--data"])
+        .args([&cluster.dir, export])
+        .args(options)
+        .output()
+        .expect("failed to run the command");
+    let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert!(!String::from_utf8_lossy(&output.stdout).contains(SECRET_KEY));
+    (output.status.success(), report)
+}
+
+#[test]
+fn imported_keys_have_the_rights_that_they_had_in_minio() {
+    let test_dir = TestDirectory::new();
+    let (Some(python), Some(minio)) = (python_tool("python"), Minio::start()) else {
+        return;
+    };
+    create_policies(&minio);
+    let access_keys = create_identities(&minio);
+    admin(&minio, "cluster iam export minio");
+    let export = minio.path().join("minio-iam-info.zip");
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
+
+    // Without --root-user, root's two service accounts are skipped.
+    let (succeeded, dry_run) = import(&cluster, &export, &["--dry-run"]);
+    assert!(!succeeded && dry_run["skipped"] == 2, "{dry_run:#}");
+    let (_, first_run) = import(&cluster, &export, &[]);
+    assert_eq!(first_run["items"], dry_run["items"]);
+    assert_eq!(first_run["unchanged"], 0);
+
+    // MinIO orders the lists of each export differently.
+    std::fs::remove_file(&export).expect("failed to remove the export");
+    admin(&minio, "cluster iam export minio");
+    let (succeeded, second_run) = import(&cluster, &export, &["--root-user", Minio::ACCESS_KEY]);
+    assert!(succeeded && second_run["created"] == 2, "{second_run:#}");
+    assert_eq!(second_run["unchanged"], first_run["created"]);
+
+    let root = &cluster.credentials;
+    let output = Command::new(python)
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/minio_rights.py"
+        ))
+        .args([&minio.endpoint, Minio::ACCESS_KEY, Minio::SECRET_KEY])
+        .args([&cluster.endpoints[0], &root.access_key, &root.secret_key])
+        .arg(SECRET_KEY)
+        .args(access_keys)
+        .env("AWS_EC2_METADATA_DISABLED", "true")
+        .output()
+        .expect("failed to run Python");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
+    cluster.stop();
+}
