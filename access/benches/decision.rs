@@ -1,5 +1,5 @@
-//! Benchmarks policy evaluation with ten identity policies and one bucket policy, with ten
-//! statements each.
+//! Benchmarks policy evaluation against ten identity policies and one bucket policy. Each policy
+//! has ten statements.
 //!
 //! `cargo bench -p tenfour-access` prints the nanoseconds that it takes to make one decision, and
 //! to build one request context.
@@ -36,7 +36,7 @@ fn main() {
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,
     );
-    let context = context();
+    let context = build_context();
     for (label, policies) in [
         ("ten policies of ten statements", &plain_policies),
         ("with variables and conditions", &conditional_policies),
@@ -71,18 +71,20 @@ fn main() {
         }
     }
     measure("building a request context", || {
-        self::context() == Context::default()
+        build_context() == Context::default()
     });
 }
 
 /// Builds ten identity policies and one bucket policy, with ten statements each. Only the last
-/// statement of the last identity policy allows a benchmarked request.
-fn build_policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPolicy>> {
+/// statement of the last identity policy allows a benchmarked request. That statement uses the JSON
+/// fields in `allowing_fields`. All others use `filler_fields`, with `N` replaced by the policy and
+/// statement numbers.
+fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPolicy>> {
     let statement = |policy_number: usize, statement_number: usize| {
         let resource = if (policy_number, statement_number) == (9, 9) {
-            last_resource.to_owned()
+            allowing_fields.to_owned()
         } else {
-            other_resource.replace('N', &format!("{policy_number}{statement_number}"))
+            filler_fields.replace('N', &format!("{policy_number}{statement_number}"))
         };
         let effect = if statement_number.is_multiple_of(5) {
             "Deny"
@@ -119,7 +121,7 @@ fn build_policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPol
     (0..=10).map(build_policy).collect()
 }
 
-fn context() -> Context {
+fn build_context() -> Context {
     let mut context = Context::default();
     for (key, value) in [
         ("aws:SourceIp", "10.1.2.3"),

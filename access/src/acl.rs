@@ -61,7 +61,8 @@ const GROUP_URIS: [(Group, &str); 3] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// A user, identified by canonical id (the access key under which the user owns buckets).
+    /// A user, identified by canonical id, which is the access key id recorded as the owner of the
+    /// user's buckets.
     User(String),
     Group(Group),
 }
@@ -85,7 +86,7 @@ pub enum AclResource {
 pub struct Acl {
     /// Canonical id of the owner, who may always read and change the ACL.
     pub owner: String,
-    /// At most [`GRANTS_MAX`].
+    /// Holds at most [`GRANTS_MAX`] grants.
     pub grants: Vec<Grant>,
 }
 
@@ -121,8 +122,8 @@ impl Permission {
             (Self::Read, AclResource::Object) => {
                 is_one_of(&["s3:GetObject", "s3:GetObjectVersion"])
             }
-            // Amazon allows overwrites and deletes only to the owners of the bucket and the object.
-            // Here, any grantee with `WRITE` may overwrite and delete.
+            // On AWS, only the bucket owner and the object owner may overwrite or delete an object.
+            // In tenfour, any grantee with `WRITE` may overwrite and delete.
             (Self::Write, AclResource::Bucket) => is_one_of(&["s3:PutObject", "s3:DeleteObject"]),
             (Self::Write, AclResource::Object) => false,
             (Self::ReadAcp, AclResource::Bucket) => is_one_of(&["s3:GetBucketAcl"]),
@@ -166,8 +167,8 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether the requester is this user, or a member of this group. `canonical_id` is the
-    /// requester's canonical id.
+    /// Whether this grantee is the requester, or a group that contains the requester.
+    /// `canonical_id` is the requester's canonical id.
     fn includes(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
             Self::User(id) => canonical_id == Some(id),
@@ -318,12 +319,12 @@ mod tests {
             "s3:*",
             "*",
         ];
-        let permitted_actions = |permission: Permission, resource| -> Vec<usize> {
+        let permitted_action_indexes = |permission: Permission, resource| -> Vec<usize> {
             (0..actions.len())
                 .filter(|index| permission.permits(resource, actions[*index]))
                 .collect()
         };
-        for (permission, bucket_actions, object_actions) in [
+        for (permission, bucket_action_indexes, object_action_indexes) in [
             (Permission::Read, vec![0, 1, 2], vec![6, 7]),
             (Permission::Write, vec![3, 12], vec![]),
             (Permission::ReadAcp, vec![4], vec![8, 9]),
@@ -335,13 +336,13 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                permitted_actions(permission, AclResource::Bucket),
-                bucket_actions,
+                permitted_action_indexes(permission, AclResource::Bucket),
+                bucket_action_indexes,
                 "{permission:?}"
             );
             assert_eq!(
-                permitted_actions(permission, AclResource::Object),
-                object_actions,
+                permitted_action_indexes(permission, AclResource::Object),
+                object_action_indexes,
                 "{permission:?}"
             );
             assert_eq!(Permission::from_name(permission.name()), Some(permission));
@@ -392,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_can_manage_empty_acl() {
+    fn owner_can_read_and_write_acl_without_any_grant() {
         let (alice, bob) = (user("alice"), user("bob"));
         let is_allowed = |requester, action| {
             acl_with(&[])

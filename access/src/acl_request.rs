@@ -1,4 +1,4 @@
-//! Parses the ACL specified in a request, and validates it against the bucket's settings.
+//! Parses the ACL that a request specifies, and validates that ACL against the bucket's settings.
 
 use crate::acl::{
     Acl, AclResource, GRANTS_MAX, Grant, Grantee, Group, Permission, full_control_grant,
@@ -47,7 +47,7 @@ pub enum AclError {
     /// A malformed ACL header.
     #[error("Argument format not recognized")]
     InvalidHeader,
-    /// The grantee is an email address, but users have no email addresses.
+    /// The grantee is given as an email address, which tenfour does not store for users.
     #[error("The email address you provided does not match any account on record.")]
     UnresolvableEmail,
     #[error("Invalid id")]
@@ -141,7 +141,7 @@ impl RequestedAcl {
         })
     }
 
-    /// Expands the request into the ACL of a resource owned by `owner`.
+    /// Converts the requested ACL into explicit grants, for a resource owned by `owner`.
     fn to_acl(
         &self,
         resource: AclResource,
@@ -166,7 +166,7 @@ impl RequestedAcl {
             });
         };
         match name {
-            // `aws-exec-read` grants access to EC2, which does not exist here.
+            // `aws-exec-read` grants access to EC2, which has no equivalent in tenfour.
             "private" | "aws-exec-read" => {}
             "public-read" => add_grant(Grantee::Group(Group::AllUsers), Permission::Read),
             "public-read-write" => {
@@ -219,7 +219,7 @@ impl RequestedAcl {
 fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
     let (mut grantees, mut rest) = (Vec::new(), header.trim());
     while !rest.is_empty() {
-        let (kind, value) = rest.split_once('=').ok_or(AclError::InvalidHeader)?;
+        let (grantee_type, value) = rest.split_once('=').ok_or(AclError::InvalidHeader)?;
         let value = value.trim_start();
         let (value, after_value) = match value.strip_prefix('"') {
             Some(after_quote) => {
@@ -239,7 +239,7 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
             }
             None => value.split_once(',').unwrap_or((value, "")),
         };
-        grantees.push(parse_grantee(kind.trim(), value.trim())?);
+        grantees.push(parse_grantee(grantee_type.trim(), value.trim())?);
         rest = after_value.trim_start();
     }
     if grantees.is_empty() {
@@ -249,9 +249,9 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
     }
 }
 
-/// Parses one grantee. `kind` is `id`, `uri` or `emailAddress`.
-pub fn parse_grantee(kind: &str, value: &str) -> Result<Grantee, AclError> {
-    match kind.to_ascii_lowercase().as_str() {
+/// Parses one grantee. `grantee_type` is `id`, `uri` or `emailAddress`.
+pub fn parse_grantee(grantee_type: &str, value: &str) -> Result<Grantee, AclError> {
+    match grantee_type.to_ascii_lowercase().as_str() {
         "id" if !value.is_empty() => Ok(Grantee::User(value.to_owned())),
         "uri" => Group::from_uri(value)
             .map(Grantee::Group)
@@ -267,7 +267,8 @@ pub enum Ownership {
     /// The bucket owner owns all objects, and ACLs are disabled. The default for new buckets.
     #[default]
     BucketOwnerEnforced,
-    /// The writer owns an object, unless it uses the `bucket-owner-full-control` canned ACL.
+    /// The writer owns an object, unless the request sets the `bucket-owner-full-control` canned
+    /// ACL. The bucket owner then owns the object.
     BucketOwnerPreferred,
     /// The writer owns an object.
     ObjectWriter,
@@ -390,15 +391,15 @@ mod tests {
         ignores_public_acls: false,
     };
 
-    fn parse(headers: &[(&str, &str)]) -> Result<RequestedAcl, AclError> {
+    fn parse_headers(headers: &[(&str, &str)]) -> Result<RequestedAcl, AclError> {
         RequestedAcl::from_headers(headers.iter().copied())
     }
 
-    fn canned(name: &str) -> RequestedAcl {
-        parse(&[("x-amz-acl", name)]).unwrap()
+    fn canned_acl(name: &str) -> RequestedAcl {
+        parse_headers(&[("x-amz-acl", name)]).unwrap()
     }
 
-    fn describe(acl: &Acl) -> String {
+    fn format_grants(acl: &Acl) -> String {
         let grants = acl
             .grants
             .iter()
@@ -428,32 +429,32 @@ mod tests {
             ("bucket-owner-full-control", ", alice FULL_CONTROL", ""),
         ] {
             let acl = PERMISSIVE_CONTROLS
-                .new_object_acl(&canned(name), Some("bob"), "alice")
+                .new_object_acl(&canned_acl(name), Some("bob"), "alice")
                 .unwrap();
             assert_eq!(
-                (acl.owner.as_str(), describe(&acl)),
+                (acl.owner.as_str(), format_grants(&acl)),
                 ("bob", format!("bob FULL_CONTROL{extra_object_grants}")),
                 "{name}"
             );
             let acl = PERMISSIVE_CONTROLS
-                .bucket_acl(&canned(name), "alice")
+                .bucket_acl(&canned_acl(name), "alice")
                 .unwrap();
             assert_eq!(
-                describe(&acl),
+                format_grants(&acl),
                 format!("alice FULL_CONTROL{extra_bucket_grants}"),
                 "{name}"
             );
         }
         let log_delivery_acl = PERMISSIVE_CONTROLS
-            .bucket_acl(&canned("log-delivery-write"), "alice")
+            .bucket_acl(&canned_acl("log-delivery-write"), "alice")
             .unwrap();
         assert_eq!(
-            describe(&log_delivery_acl),
+            format_grants(&log_delivery_acl),
             "alice FULL_CONTROL, LogDelivery WRITE, LogDelivery READ_ACP"
         );
         for name in ["log-delivery-write", "Private", ""] {
             let error = PERMISSIVE_CONTROLS
-                .new_object_acl(&canned(name), Some("bob"), "alice")
+                .new_object_acl(&canned_acl(name), Some("bob"), "alice")
                 .unwrap_err();
             assert_eq!(error, AclError::UnknownCannedAcl(name.to_owned()));
         }
@@ -462,7 +463,7 @@ mod tests {
     #[test]
     fn grant_headers_are_parsed() {
         let all_users = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
-        let requested_acl = parse(&[
+        let requested_acl = parse_headers(&[
             (
                 "x-amz-grant-read",
                 &format!("id=\"b,o=b\" , {all_users},id=carol"),
@@ -474,7 +475,7 @@ mod tests {
             .new_object_acl(&requested_acl.clone().unwrap(), Some("dave"), "alice")
             .unwrap();
         assert_eq!(
-            describe(&acl),
+            format_grants(&acl),
             "b,o=b READ, AllUsers READ, carol READ, alice FULL_CONTROL"
         );
         assert_eq!(acl.owner, "dave");
@@ -482,7 +483,10 @@ mod tests {
             requested_acl.unwrap().users().collect::<Vec<_>>(),
             ["b,o=b", "carol", "alice"]
         );
-        assert_eq!(parse(&[("x-amz-date", "d")]), Ok(RequestedAcl::Unspecified));
+        assert_eq!(
+            parse_headers(&[("x-amz-date", "d")]),
+            Ok(RequestedAcl::Unspecified)
+        );
         for (value, code) in [
             (
                 "emailAddress=a@example.com",
@@ -498,15 +502,21 @@ mod tests {
             (&vec!["id=x"; GRANTS_MAX + 1].join(","), "MalformedACLError"),
         ] {
             assert_eq!(
-                parse(&[("x-amz-grant-read", value)]).unwrap_err().code(),
+                parse_headers(&[("x-amz-grant-read", value)])
+                    .unwrap_err()
+                    .code(),
                 code,
                 "{value}"
             );
         }
-        assert!(parse(&[("x-amz-grant-read", &vec!["id=x"; GRANTS_MAX].join(","))]).is_ok());
-        let canned_with_grants = parse(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
+        assert!(
+            parse_headers(&[("x-amz-grant-read", &vec!["id=x"; GRANTS_MAX].join(","))]).is_ok()
+        );
+        let canned_with_grants =
+            parse_headers(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
         assert_eq!(canned_with_grants.unwrap_err().code(), "InvalidRequest");
-        let repeated_header = parse(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
+        let repeated_header =
+            parse_headers(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
         assert_eq!(repeated_header.unwrap_err().code(), "InvalidArgument");
     }
 
@@ -516,11 +526,11 @@ mod tests {
             ownership: Ownership::BucketOwnerEnforced,
             ..PERMISSIVE_CONTROLS
         };
-        let owner_grant = parse(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
+        let owner_grant = parse_headers(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
         for requested_acl in [
             RequestedAcl::Unspecified,
-            canned("private"),
-            canned("bucket-owner-full-control"),
+            canned_acl("private"),
+            canned_acl("bucket-owner-full-control"),
             owner_grant,
         ] {
             assert_eq!(
@@ -534,10 +544,10 @@ mod tests {
                 "{requested_acl:?}"
             );
         }
-        let other_user_grant = parse(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
+        let other_user_grant = parse_headers(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
         for requested_acl in [
-            canned("public-read"),
-            canned("bucket-owner-read"),
+            canned_acl("public-read"),
+            canned_acl("bucket-owner-read"),
             other_user_grant,
         ] {
             assert_eq!(
@@ -550,18 +560,20 @@ mod tests {
 
     #[test]
     fn default_acls_are_recognized() {
-        assert!(RequestedAcl::Unspecified.is_default(false) && canned("private").is_default(false));
-        let owner_full_control = canned("bucket-owner-full-control");
+        assert!(
+            RequestedAcl::Unspecified.is_default(false) && canned_acl("private").is_default(false)
+        );
+        let owner_full_control = canned_acl("bucket-owner-full-control");
         assert_eq!(
             [true, false].map(|is_bucket_owner| owner_full_control.is_default(is_bucket_owner)),
             [true, false]
         );
-        assert!(!canned("public-read").is_default(true));
+        assert!(!canned_acl("public-read").is_default(true));
         for requested_acl in [
             RequestedAcl::Unspecified,
-            canned("private"),
+            canned_acl("private"),
             owner_full_control,
-            canned("bucket-owner-read"),
+            canned_acl("bucket-owner-read"),
         ] {
             assert_eq!(
                 PERMISSIVE_CONTROLS.new_object_acl(&requested_acl, Some("alice"), "alice"),
@@ -572,7 +584,7 @@ mod tests {
 
     #[test]
     fn ownership_setting_determines_object_owner() {
-        let preferred_controls = AclControls {
+        let owner_preferred_controls = AclControls {
             ownership: Ownership::BucketOwnerPreferred,
             ..PERMISSIVE_CONTROLS
         };
@@ -582,13 +594,17 @@ mod tests {
                 .unwrap()
                 .owner
         };
-        let full_control_acl = canned("bucket-owner-full-control");
+        let full_control_acl = canned_acl("bucket-owner-full-control");
         assert_eq!(
-            object_owner(preferred_controls, &full_control_acl, Some("bob")),
+            object_owner(owner_preferred_controls, &full_control_acl, Some("bob")),
             "alice"
         );
         assert_eq!(
-            object_owner(preferred_controls, &RequestedAcl::Unspecified, Some("bob")),
+            object_owner(
+                owner_preferred_controls,
+                &RequestedAcl::Unspecified,
+                Some("bob")
+            ),
             "bob"
         );
         assert_eq!(
@@ -623,14 +639,14 @@ mod tests {
         ] {
             assert_eq!(
                 blocking_controls
-                    .new_object_acl(&canned(name), Some("bob"), "alice")
+                    .new_object_acl(&canned_acl(name), Some("bob"), "alice")
                     .is_err(),
                 is_public,
                 "{name}"
             );
             assert_eq!(
                 blocking_controls
-                    .bucket_acl(&canned(name), "alice")
+                    .bucket_acl(&canned_acl(name), "alice")
                     .is_err(),
                 is_public,
                 "{name}"

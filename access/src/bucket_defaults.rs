@@ -3,7 +3,7 @@
 use crate::acl_request::Ownership;
 use serde::{Deserialize, Serialize};
 
-/// The name under which the defaults are stored among the IAM documents.
+/// Key of the IAM document that stores the defaults.
 pub const DOCUMENT_NAME: &str = "defaults";
 
 /// Settings of a new bucket that apply unless the CreateBucket request specifies them.

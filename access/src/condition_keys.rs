@@ -1,7 +1,7 @@
-//! The condition keys that Amazon defines for S3 requests, and the requests that supply each of
-//! them.
+//! Lists the condition keys that Amazon defines for S3, and which requests supply each key.
 //!
-//! Names are case-insensitive. A name that ends in `/` is followed by a tag key.
+//! Names are case-insensitive. A name that ends in `/` is a prefix, to which a policy appends a tag
+//! key, as in `aws:PrincipalTag/team`.
 
 /// Keys that any request may have.
 const GENERAL_KEYS: &[&str] = &[
@@ -40,8 +40,8 @@ const GENERAL_KEYS: &[&str] = &[
     "s3:x-amz-content-sha256",
 ];
 
-const CREATE_ACTIONS: &[&str] = &["s3:CreateBucket"];
-const PUT_ACTIONS: &[&str] = &["s3:PutObject"];
+const CREATE_BUCKET_ACTIONS: &[&str] = &["s3:CreateBucket"];
+const PUT_OBJECT_ACTIONS: &[&str] = &["s3:PutObject"];
 const LIST_ACTIONS: &[&str] = &[
     "s3:ListBucket",
     "s3:ListBucketVersions",
@@ -92,11 +92,11 @@ const VERSION_ACTIONS: &[&str] = &[
 ];
 
 /// Keys that are supplied only for the listed actions. Other operations ignore the corresponding
-/// header or parameter. If the key were supplied for those too, a client could set it to any value
-/// without affecting the operation.
+/// header or parameter. Supplying the key for them would let a client satisfy a condition with a
+/// header that has no effect.
 const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT_ACTIONS),
-    ("s3:ObjectCreationOperation", PUT_ACTIONS),
+    ("s3:ObjectCreationOperation", PUT_OBJECT_ACTIONS),
     ("s3:RequestObjectTag/", TAGGING_ACTIONS),
     ("s3:RequestObjectTagKeys", TAGGING_ACTIONS),
     ("s3:VersionId", VERSION_ACTIONS),
@@ -105,8 +105,8 @@ const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
         "s3:if-match",
         &["s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"],
     ),
-    ("s3:if-none-match", PUT_ACTIONS),
-    ("s3:locationconstraint", CREATE_ACTIONS),
+    ("s3:if-none-match", PUT_OBJECT_ACTIONS),
+    ("s3:locationconstraint", CREATE_BUCKET_ACTIONS),
     ("s3:max-keys", LIST_ACTIONS),
     (
         "s3:object-lock-legal-hold",
@@ -117,29 +117,29 @@ const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:object-lock-retain-until-date", RETENTION_ACTIONS),
     ("s3:prefix", LIST_ACTIONS),
     ("s3:x-amz-acl", ACL_ACTIONS),
-    ("s3:x-amz-copy-source", PUT_ACTIONS),
+    ("s3:x-amz-copy-source", PUT_OBJECT_ACTIONS),
     ("s3:x-amz-grant-full-control", ACL_ACTIONS),
     ("s3:x-amz-grant-read", ACL_ACTIONS),
     ("s3:x-amz-grant-read-acp", ACL_ACTIONS),
     ("s3:x-amz-grant-write", ACL_ACTIONS),
     ("s3:x-amz-grant-write-acp", ACL_ACTIONS),
-    ("s3:x-amz-metadata-directive", PUT_ACTIONS),
-    ("s3:x-amz-object-ownership", CREATE_ACTIONS),
-    ("s3:x-amz-server-side-encryption", PUT_ACTIONS),
+    ("s3:x-amz-metadata-directive", PUT_OBJECT_ACTIONS),
+    ("s3:x-amz-object-ownership", CREATE_BUCKET_ACTIONS),
+    ("s3:x-amz-server-side-encryption", PUT_OBJECT_ACTIONS),
     (
         "s3:x-amz-server-side-encryption-aws-kms-key-id",
-        PUT_ACTIONS,
+        PUT_OBJECT_ACTIONS,
     ),
     (
         "s3:x-amz-server-side-encryption-customer-algorithm",
         &["s3:PutObject", "s3:GetObject", "s3:GetObjectVersion"],
     ),
-    ("s3:x-amz-storage-class", PUT_ACTIONS),
-    ("s3:x-amz-website-redirect-location", PUT_ACTIONS),
+    ("s3:x-amz-storage-class", PUT_OBJECT_ACTIONS),
+    ("s3:x-amz-website-redirect-location", PUT_OBJECT_ACTIONS),
 ];
 
-/// Maps a request's main action to the additional actions that the request may require. The
-/// additional actions are authorized with the main action's condition keys.
+/// Maps a request's main action to the additional actions for which the request may need
+/// permission. The additional actions are authorized with the main action's condition keys.
 const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     (
         "s3:PutObject",
@@ -176,7 +176,7 @@ const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
 /// Keys of AWS features that tenfour does not have: organizations, VPCs, MFA, other services,
 /// access points, batch jobs and annotations. These keys are absent from every request, as they are
 /// on AWS for a request that does not use the feature.
-const ABSENT_KEYS: &[&str] = &[
+const UNSUPPORTED_FEATURE_KEYS: &[&str] = &[
     "aws:AssumedRoot",
     "aws:CalledVia",
     "aws:CalledViaAWSMCP",
@@ -236,7 +236,7 @@ const ABSENT_KEYS: &[&str] = &[
 ];
 
 /// Bucket tag keys. AWS supplies them only for buckets with attribute-based access control, which
-/// is not supported here.
+/// tenfour does not support.
 const BUCKET_TAG_KEYS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
 /// The web identity claims that a session exposes as condition keys, named `ISSUER:CLAIM`.
@@ -245,7 +245,7 @@ pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 /// Key prefixes of AWS services. Any other prefix names an identity provider.
 const SERVICE_PREFIXES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
 
-/// The S3 requests that supply a condition key.
+/// Describes which S3 requests supply a condition key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyAvailability {
     /// Any request may supply the key.
@@ -288,15 +288,15 @@ pub(crate) fn is_provider_key(key: &str) -> bool {
 /// Returns which requests supply the key, or `None` if it is not an S3 condition key.
 pub fn availability(key: &str) -> Option<KeyAvailability> {
     let is_listed_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
-    let is_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
+    let is_session_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
         is_provider_key(key)
             && SESSION_CLAIMS
                 .iter()
                 .any(|name| name.eq_ignore_ascii_case(claim))
     });
-    if is_claim || is_listed_in(GENERAL_KEYS) {
+    if is_session_claim || is_listed_in(GENERAL_KEYS) {
         Some(KeyAvailability::General)
-    } else if is_listed_in(ABSENT_KEYS) {
+    } else if is_listed_in(UNSUPPORTED_FEATURE_KEYS) {
         Some(KeyAvailability::Absent)
     } else if is_listed_in(BUCKET_TAG_KEYS) {
         Some(KeyAvailability::BucketTag)

@@ -8,7 +8,8 @@ use std::fmt;
 use std::sync::Arc;
 
 /// Lower-case prefixes of the actions that a role's trust policy governs.
-const TRUST_ACTIONS: [&str; 3] = ["sts:assumerole", "sts:tagsession", "sts:setsourceidentity"];
+const TRUST_ACTION_PREFIXES: [&str; 3] =
+    ["sts:assumerole", "sts:tagsession", "sts:setsourceidentity"];
 
 /// The policies and grants that apply to a request.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,7 +26,7 @@ pub struct ApplicablePolicies<'a> {
     pub is_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
     pub acl_grant: Option<&'a str>,
-    /// The `RestrictPublicBuckets` setting. If it is set, a public resource policy allows nothing
+    /// The `RestrictPublicBuckets` setting. If it is set, a public resource policy grants no access
     /// to principals outside the account.
     pub restrict_public_buckets: bool,
 }
@@ -74,8 +75,8 @@ impl fmt::Display for Decision {
 /// 3. Otherwise, the request needs an allow from an identity policy, bucket ownership or an ACL.
 ///    The permissions boundary and a session policy, if present, must also allow it.
 ///
-/// Root has full access, so that it cannot be locked out, but root's sessions are limited by their
-/// session policies.
+/// Root has full access, so that no policy can lock it out. Root's sessions are still limited by
+/// their session policies.
 ///
 /// A federated user is limited to the permissions of its issuer (the user who requested its token),
 /// unless the resource policy names the federated user directly. An explicit deny for the issuer
@@ -96,10 +97,10 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     let Some(issuer) = issuer.filter(|_| decision.is_allowed) else {
         return decision;
     };
-    // The issuer chooses the session's name, and thereby the session's `aws:username`, `aws:userid`
-    // and `aws:PrincipalArn`. To keep the issuer from gaining access that way, also evaluate the
-    // request as if the issuer had sent it.
-    let is_named_directly = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
+    // The issuer chooses the session's name, which affects `aws:username`, `aws:userid` and
+    // `aws:PrincipalArn`. A well-chosen name must not give the issuer more access, so also evaluate
+    // the request as if the issuer had sent it.
+    let resource_policy_names_session = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
         && with_prepared_request(request, |prepared_request| {
             matches!(
                 policies.find_resource_allow(prepared_request),
@@ -116,7 +117,7 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
             ..*request
         },
         |prepared_request| {
-            if is_named_directly {
+            if resource_policy_names_session {
                 policies.find_explicit_deny(prepared_request)
             } else {
                 Some(evaluate(&policies, false, prepared_request))
@@ -124,9 +125,10 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
         },
     );
     match issuer_decision.filter(|issuer_decision| !issuer_decision.is_allowed) {
-        Some(denial) => {
-            Decision::denied(format!("{}, for its issuer {}", denial.reason, issuer.arn))
-        }
+        Some(denial) => Decision::denied(format!(
+            "{} (evaluated for {}, who requested the federation token)",
+            denial.reason, issuer.arn
+        )),
         None => decision,
     }
 }
@@ -148,19 +150,20 @@ pub fn matching_statements<'a>(
     policies: impl IntoIterator<Item = &'a NamedPolicy>,
     request: &Request<'_>,
 ) -> Vec<MatchedStatement<'a>> {
-    let matches_in = |named_policy: &'a NamedPolicy, prepared_request: &PreparedRequest<'_>| {
-        let statements = named_policy.policy.matching_statements(prepared_request);
-        let matches = statements.map(|(statement, is_allow)| MatchedStatement {
-            policy: &named_policy.name,
-            statement,
-            is_allow,
-        });
-        matches.collect::<Vec<_>>()
-    };
+    let find_matches_in_policy =
+        |named_policy: &'a NamedPolicy, prepared_request: &PreparedRequest<'_>| {
+            let statements = named_policy.policy.matching_statements(prepared_request);
+            let matches = statements.map(|(statement, is_allow)| MatchedStatement {
+                policy: &named_policy.name,
+                statement,
+                is_allow,
+            });
+            matches.collect::<Vec<_>>()
+        };
     with_prepared_request(request, |prepared_request| {
         policies
             .into_iter()
-            .flat_map(|named_policy| matches_in(named_policy, prepared_request))
+            .flat_map(|named_policy| find_matches_in_policy(named_policy, prepared_request))
             .collect()
     })
 }
@@ -196,7 +199,7 @@ fn evaluate(
         && let Some(denial) = policies
             .session
             .iter()
-            .find_map(|policy| find_denial(policy, prepared_request))
+            .find_map(|policy| find_explicit_deny_in(policy, prepared_request))
     {
         return denial;
     }
@@ -227,7 +230,7 @@ fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
     String::from_utf8_lossy(lowercase)
 }
 
-/// Names a statement and its policy in the reason for a decision.
+/// A statement's label and its policy's name, formatted for use in [`Decision::reason`].
 #[derive(Clone, Copy)]
 struct StatementRef<'a>(&'a str, &'a str);
 
@@ -238,7 +241,10 @@ impl fmt::Display for StatementRef<'_> {
     }
 }
 
-fn find_denial(policy: &NamedPolicy, prepared_request: &PreparedRequest<'_>) -> Option<Decision> {
+fn find_explicit_deny_in(
+    policy: &NamedPolicy,
+    prepared_request: &PreparedRequest<'_>,
+) -> Option<Decision> {
     let statement = policy.policy.find_deny(prepared_request)?;
     Some(Decision::denied(
         StatementRef(statement, &policy.name).to_string(),
@@ -265,7 +271,7 @@ impl ApplicablePolicies<'_> {
             .into_iter()
             .chain(self.boundary)
             .chain(identity_and_session_policies)
-            .find_map(|policy| find_denial(policy, prepared_request))
+            .find_map(|policy| find_explicit_deny_in(policy, prepared_request))
     }
 
     /// Looks for a policy or grant that allows the request. Returns `Ok` with the reason if the
@@ -275,7 +281,7 @@ impl ApplicablePolicies<'_> {
         // To assume a role, the role's trust policy must allow it; the requester's own policies are
         // not enough. The exception is `sts:TagSession` on a federated user (an `arn:aws:sts::`
         // resource), which has no trust policy.
-        let needs_trust_policy = TRUST_ACTIONS
+        let needs_trust_policy = TRUST_ACTION_PREFIXES
             .iter()
             .any(|action| prepared_request.request.action.starts_with(action))
             && !prepared_request
@@ -285,7 +291,7 @@ impl ApplicablePolicies<'_> {
         let resource_match = self.find_resource_allow(prepared_request);
         match resource_match {
             Some((PrincipalMatch::Direct | PrincipalMatch::Wildcard, statement))
-                if self.grants_to_session(prepared_request) =>
+                if self.resource_allow_is_final(prepared_request) =>
             {
                 return Err(Decision::allowed(statement.to_string()));
             }
@@ -314,25 +320,25 @@ impl ApplicablePolicies<'_> {
         if self.is_owner && !needs_trust_policy {
             return Ok("the bucket owner has full access".to_owned());
         }
-        if let Some(allow_match) = self
+        if let Some((_, statement)) = self
             .identity
             .iter()
             .find_map(|policy| find_allowing_statement(policy, prepared_request))
         {
-            return Ok(allow_match.1.to_string());
+            return Ok(statement.to_string());
         }
         match (self.acl_grant, resource_match) {
             (Some(grant), _) if !needs_trust_policy => Ok(grant.to_owned()),
             (_, Some((_, statement))) => Err(Decision::denied(format!(
-                "{statement} delegates to the requester's identity policies, and no policy allows \
-                 the request"
+                "no policy allows the request: {statement} only delegates to the requester's \
+                 identity policies"
             ))),
             _ => Err(Decision::denied("no policy allows the request")),
         }
     }
 
-    /// Returns the resource policy's allowing statement, unless `restrict_public_buckets` disables
-    /// the policy for this requester.
+    /// Returns the statement of the resource policy that allows the request. Returns `None` if
+    /// there is none, or if `restrict_public_buckets` disables the policy for this requester.
     fn find_resource_allow(
         &self,
         prepared_request: &PreparedRequest<'_>,
@@ -347,10 +353,10 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Whether an allow in the resource policy applies to the requester's session itself, rather
-    /// than to the underlying user. Such an allow is not limited by the boundary or session
-    /// policies.
-    fn grants_to_session(&self, prepared_request: &PreparedRequest<'_>) -> bool {
+    /// Whether a resource policy's allow for the requester or for `*` bypasses the permissions
+    /// boundary and the session policies. It does for role sessions, federated users, and
+    /// requesters without session policies.
+    fn resource_allow_is_final(&self, prepared_request: &PreparedRequest<'_>) -> bool {
         let kind = prepared_request.request.principal.kind;
         self.session.is_empty()
             || matches!(
@@ -372,13 +378,13 @@ impl ApplicablePolicies<'_> {
                 boundary.name
             )));
         }
-        let session_policy = self
+        let first_session_policy = self
             .session
             .first()
             .filter(|_| !self.session.iter().any(|policy| is_allowed_by(policy)))?;
         Some(Decision::denied(format!(
             "{} does not allow the request",
-            session_policy.name
+            first_session_policy.name
         )))
     }
 }

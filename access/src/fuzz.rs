@@ -6,7 +6,7 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Parses and evaluates `bytes` as a policy, and returns whether it is a valid one.
+/// Parses and evaluates `bytes` as a policy, and returns whether the policy is valid.
 ///
 /// Checks that parsing and evaluation are deterministic and never panic, that an explicit deny
 /// wins, and that using a policy as its own permissions boundary does not change the decision.
@@ -132,7 +132,7 @@ fn check_invariants(
     assert_eq!(
         decide(&policies_with_boundary, &request).is_allowed,
         decision.is_allowed,
-        "a policy as its own boundary must not change the decision"
+        "using a policy as its own permissions boundary must not change the decision"
     );
 }
 

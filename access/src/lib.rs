@@ -3,10 +3,10 @@
 //!
 //! Start at [`decision`], which evaluates a [`request`] against the applicable policies. [`policy`]
 //! parses and matches policy documents, [`directory`] holds users, groups and roles, and [`acl`]
-//! the ACLs of buckets and objects.
+//! implements the ACLs of buckets and objects.
 //!
-//! The crate is pure: no I/O, clocks or randomness. Anything that it cannot interpret results in a
-//! denial.
+//! The crate is pure: no I/O, clocks or randomness. A request is denied if its policies cannot be
+//! interpreted.
 
 pub mod acl;
 pub mod acl_request;

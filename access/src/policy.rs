@@ -152,15 +152,14 @@ impl Policy {
         })
     }
 
-    /// Binds each principal whose ARN is in `ids` to its unique id, so that it is matched by id
-    /// instead of by ARN.
+    /// Makes the policy match principals by unique id instead of by ARN, for each ARN in `ids`.
     #[must_use]
     pub fn with_principal_ids(mut self, ids: &PrincipalIds) -> Self {
-        let elements = self
+        let principal_elements = self
             .statements
             .iter_mut()
             .filter_map(|statement| statement.principals.as_mut());
-        for principal in elements.flat_map(|element| element.list.iter_mut()) {
+        for principal in principal_elements.flat_map(|element| element.list.iter_mut()) {
             if let PolicyPrincipal::Arn(arn) = principal
                 && let Some(id) = ids.get(&**arn)
             {
@@ -173,13 +172,13 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` statement matches this principal by ARN instead of by unique id. Renaming
-    /// the user would bypass such a statement.
+    /// Whether a `Deny` statement matches this principal by ARN instead of by unique id. Such a
+    /// statement would no longer apply if the user were renamed.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
-        let elements = self.statements[..self.deny_count]
+        let principal_elements = self.statements[..self.deny_count]
             .iter()
             .filter_map(|statement| statement.principals.as_ref());
-        let mut principals = elements
+        let mut principals = principal_elements
             .filter(|element| !element.is_negated)
             .flat_map(|element| &element.list);
         principals

@@ -26,7 +26,7 @@ pub enum PrincipalKind {
     Service,
 }
 
-/// The requester, as policies identify it.
+/// The attributes by which policies identify a requester.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
     pub kind: PrincipalKind,
@@ -90,7 +90,12 @@ impl Principal {
 
     /// Whether the principal's token comes from `provider`, given as an ARN or as a host and path.
     pub fn is_from_provider(&self, provider: &str) -> bool {
-        let host = || self.arn.split_once(":oidc-provider/").map(|(_, host)| host);
-        self.kind == PrincipalKind::Federated && (self.arn == provider || host() == Some(provider))
+        let host_and_path = || {
+            self.arn
+                .split_once(":oidc-provider/")
+                .map(|(_, suffix)| suffix)
+        };
+        self.kind == PrincipalKind::Federated
+            && (self.arn == provider || host_and_path() == Some(provider))
     }
 }

@@ -69,7 +69,8 @@ impl<'a> Request<'a> {
             "principalservicename" | "principalservicenameslist" => {
                 is_service.then_some(principal.id.as_str())
             }
-            // In AWS, S3 calls KMS on behalf of the principal.
+            // True for KMS actions, because on AWS it is S3 that calls KMS on the principal's
+            // behalf.
             "viaawsservice" => Some(if self.action.starts_with("kms:") {
                 "true"
             } else {

@@ -6,8 +6,8 @@ use zeroize::Zeroizing;
 
 pub const KEY_BYTES: usize = 32;
 
-/// The random encryption key of one object or multipart upload. It is never reused for another
-/// object, and is zeroized when the last clone is dropped.
+/// The random encryption key of one object or multipart upload. The key is never reused for another
+/// object. Its memory is zeroized when the last clone is dropped.
 #[derive(Clone)]
 pub struct DataKey(Arc<Zeroizing<[u8; KEY_BYTES]>>);
 

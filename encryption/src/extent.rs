@@ -6,15 +6,15 @@
 //! [`TRAILER_BYTES`] per package: see [`stored_bytes`].
 //!
 //! A package decrypts only at the position where it was encrypted. Its key is derived from the
-//! object's key, the stripe id and the extent's offset. The package number and a last-package flag
-//! are authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from
+//! object's data key, the stripe id and the extent's offset. The package number and a last-package
+//! flag are authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from
 //! another stripe.
 //!
 //! Invariant: no nonce is reused with the same key. Each derived key belongs to one offset of one
-//! stripe, and a stripe is written only once. A stripe id could still be issued twice, if metadata
-//! replicas are restored from old copies of their directories or a machine snapshot is resumed
-//! twice. Even then the nonces differ, because they start at a random value each time an extent is
-//! encrypted.
+//! stripe, and a stripe is written only once. A stripe id could still be issued twice after a
+//! rollback: when metadata replicas are restored from old copies of their data directories, or a
+//! machine snapshot is resumed twice. The nonces then still differ, because each encryption of an
+//! extent starts from a random nonce.
 
 use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -189,7 +189,8 @@ impl ExtentDecryptor {
         ));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
-            // In counter mode, encrypting also decrypts, but without checking the tag.
+            // Bug planted for tests: skip the tag check. In counter mode, encrypting the ciphertext
+            // again yields the plaintext.
             let ignored_tag = &mut [0; TAG_BYTES];
             let result = self.key.seal_out_of_place_scatter(
                 nonce()?,
@@ -230,10 +231,10 @@ fn derive_extent_key(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKe
     } else {
         stripe.to_bytes()
     };
-    let info = [&stripe_id_bytes[..], &offset.to_be_bytes()];
-    let secret = Salt::new(HKDF_SHA256, HKDF_SALT).extract(key.bytes());
-    let key_material = secret
-        .expand(&info, &AES_256_GCM)
+    let hkdf_info = [&stripe_id_bytes[..], &offset.to_be_bytes()];
+    let pseudorandom_key = Salt::new(HKDF_SHA256, HKDF_SALT).extract(key.bytes());
+    let key_material = pseudorandom_key
+        .expand(&hkdf_info, &AES_256_GCM)
         .expect("the key length is within HKDF's output limit");
     LessSafeKey::new(UnboundKey::from(key_material))
 }
@@ -246,8 +247,8 @@ fn aad(package_number: u32, is_last: bool) -> [u8; 5] {
         package_number
     };
     let is_last = is_last && !is_planted(Bug::LastPackageFlagNotAuthenticated);
-    let [a, b, c, d] = package_number.to_be_bytes();
-    [a, b, c, d, u8::from(is_last)]
+    let [byte_0, byte_1, byte_2, byte_3] = package_number.to_be_bytes();
+    [byte_0, byte_1, byte_2, byte_3, u8::from(is_last)]
 }
 
 #[cfg(test)]
@@ -364,13 +365,13 @@ mod tests {
             first_ciphertext
                 .chunks(16)
                 .zip(second_ciphertext.chunks(16))
-                .all(|(first, second)| first != second)
+                .all(|(first_block, second_block)| first_block != second_block)
         );
         assert!(
             first_ciphertext
                 .chunks(16)
                 .zip(plaintext.chunks(16))
-                .all(|(first, plaintext_block)| first != plaintext_block)
+                .all(|(ciphertext_block, plaintext_block)| ciphertext_block != plaintext_block)
         );
     }
 
@@ -379,36 +380,36 @@ mod tests {
 
         #[test]
         fn any_range_of_any_length_decrypts_to_the_plaintext(
-            bytes in lengths(),
+            plaintext_len in lengths(),
             range_ends in any::<[prop::sample::Index; 2]>(),
         ) {
-            let (key, plaintext) = (DataKey::random(), test_plaintext(bytes));
+            let (key, plaintext) = (DataKey::random(), test_plaintext(plaintext_len));
             let ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&plaintext);
-            prop_assert_eq!((ciphertext.len(), plaintext_bytes(ciphertext.len())), (stored_bytes(bytes), bytes));
-            let [first_end, second_end] = range_ends.map(|end| end.index(bytes));
-            let range = first_end.min(second_end)..first_end.max(second_end) + 1;
-            prop_assert!(decrypt_range(&key, &ciphertext, range.clone(), bytes).unwrap() == plaintext[range]);
+            prop_assert_eq!((ciphertext.len(), plaintext_bytes(ciphertext.len())), (stored_bytes(plaintext_len), plaintext_len));
+            let [first_offset, second_offset] = range_ends.map(|end| end.index(plaintext_len));
+            let range = first_offset.min(second_offset)..first_offset.max(second_offset) + 1;
+            prop_assert!(decrypt_range(&key, &ciphertext, range.clone(), plaintext_len).unwrap() == plaintext[range]);
         }
 
         #[test]
         fn any_flipped_bit_is_detected(
-            bytes in lengths(),
+            plaintext_len in lengths(),
             position: prop::sample::Index,
             bit in 0..8_u8,
         ) {
             let key = DataKey::random();
-            let mut ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(bytes));
+            let mut ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
             let offset = position.index(ciphertext.len());
             ciphertext[offset] ^= 1 << bit;
-            prop_assert_eq!(decrypt_range(&key, &ciphertext, 0..bytes, bytes), Err(DecryptError));
+            prop_assert_eq!(decrypt_range(&key, &ciphertext, 0..plaintext_len, plaintext_len), Err(DecryptError));
         }
 
         #[test]
-        fn truncated_extent_fails_to_decrypt_its_last_package(bytes in lengths(), other_len in lengths()) {
+        fn truncated_extent_fails_to_decrypt_its_last_package(plaintext_len in lengths(), max_truncated_len in lengths()) {
             let key = DataKey::random();
-            let ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(bytes));
-            let truncated_len = other_len.min(bytes);
-            prop_assume!(truncated_len < bytes);
+            let ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
+            let truncated_len = max_truncated_len.min(plaintext_len);
+            prop_assume!(truncated_len < plaintext_len);
             prop_assert_eq!(decrypt_range(&key, &ciphertext, truncated_len - 1..truncated_len, truncated_len), Err(DecryptError));
         }
     }

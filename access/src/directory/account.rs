@@ -14,12 +14,13 @@ const CLIENT_IDS_MAX: usize = 100;
 /// Maximum number of thumbprints per provider.
 const THUMBPRINTS_MAX: usize = 5;
 /// Maximum length of an issuer URL or client id, in characters.
-const TEXT_CHARS_MAX: usize = 255;
+const URL_OR_CLIENT_ID_CHARS_MAX: usize = 255;
 
 fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     let is_sha1_hex =
         |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_valid_client_id = |text: &String| (1..=TEXT_CHARS_MAX).contains(&text.chars().count());
+    let is_valid_client_id =
+        |text: &String| (1..=URL_OR_CLIENT_ID_CHARS_MAX).contains(&text.chars().count());
     if provider.client_ids.len() > CLIENT_IDS_MAX {
         return Err(IamError::quota_exceeded(
             "ClientIdsPerOpenIdConnectProvider",
@@ -39,14 +40,14 @@ fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     }
     if !provider.client_ids.iter().all(is_valid_client_id) {
         return Err(IamError::InvalidInput(format!(
-            "A client ID must be 1 to {TEXT_CHARS_MAX} characters long."
+            "A client ID must be 1 to {URL_OR_CLIENT_ID_CHARS_MAX} characters long."
         )));
     }
     check_tags(&provider.tags)
 }
 
 /// Returns the issuer URL without its scheme and trailing slash.
-fn issuer_name(url: &str) -> Result<&str, IamError> {
+fn provider_name_from_url(url: &str) -> Result<&str, IamError> {
     let name = url
         .strip_prefix("https://")
         .or_else(|| url.strip_prefix("http://"));
@@ -56,7 +57,7 @@ fn issuer_name(url: &str) -> Result<&str, IamError> {
     let is_allowed_byte = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
     if name.is_empty()
         || name.starts_with('/')
-        || url.len() > TEXT_CHARS_MAX
+        || url.len() > URL_OR_CLIENT_ID_CHARS_MAX
         || !name.bytes().all(is_allowed_byte)
     {
         let message = "Invalid Open ID Connect Provider URL: it must be the token issuer, such as \
@@ -88,11 +89,11 @@ impl Directory {
 
     /// Looks up an identity provider by ARN.
     pub fn provider(&self, arn: &str) -> Result<&OidcProvider, IamError> {
-        let not_found =
+        let not_found_error =
             || IamError::NoSuchEntity(format!("OpenIDConnect Provider not found for arn {arn}"));
         self.providers()
             .find(|provider| provider.arn() == arn)
-            .ok_or_else(not_found)
+            .ok_or_else(not_found_error)
     }
 
     /// Registers an identity provider whose tokens the account trusts.
@@ -104,7 +105,7 @@ impl Directory {
         tags: BTreeMap<String, String>,
         creation: &CreationInfo,
     ) -> Result<(Changes, OidcProvider), IamError> {
-        let name = issuer_name(url)?.to_owned();
+        let name = provider_name_from_url(url)?.to_owned();
         let provider = OidcProvider {
             name,
             url: url.to_owned(),

@@ -21,8 +21,8 @@ pub enum KeyChange {
     /// Records the new name of the key's user.
     Rename(String),
     Remove,
-    /// Disables the key and destroys its secret. The record is kept, because the access key id also
-    /// identifies the user as the owner of buckets and objects.
+    /// Disables the key and destroys its secret. The key's record is kept, because the access key
+    /// id also identifies the user as the owner of buckets and objects.
     Retire,
 }
 

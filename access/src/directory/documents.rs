@@ -46,7 +46,7 @@ pub fn document_key<D: Document>(name: &str) -> String {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicySet {
-    /// Inline policies by name.
+    /// JSON text of each inline policy, by policy name.
     pub inline: BTreeMap<String, String>,
     /// ARNs of attached managed policies.
     pub attached: BTreeSet<String>,
@@ -60,7 +60,7 @@ pub struct Entity {
     pub name: String,
     /// The IAM path, which starts and ends with a slash.
     pub path: String,
-    /// Never reused: an entity recreated with the same name gets a new id.
+    /// The unique id, which is never reused: an entity recreated with the same name gets a new id.
     pub id: String,
     /// Creation time in seconds since the Unix epoch; 0 if unknown.
     pub created_s: u64,
@@ -88,9 +88,10 @@ pub struct User {
     pub groups: BTreeSet<String>,
     /// Access keys and their creation times, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
-    /// The id under which this user owns resources; set only for users created by `tenfour admin
-    /// user add`. The id is the user's first access key id, even after that key is deleted.
-    /// Buckets, quotas, ACLs and `CanonicalUser` refer to this id.
+    /// The user's owner id, which is recorded as the owner of the user's buckets and objects. It is
+    /// set only for users created by `tenfour admin user add`. It equals the user's first access
+    /// key id, and stays the same after that key is deleted. Buckets, quotas, ACLs and
+    /// `CanonicalUser` refer to this id.
     pub owner: Option<String>,
 }
 
@@ -134,7 +135,7 @@ pub struct ManagedPolicy {
     pub default: u32,
     /// Number to assign to the next version.
     pub next: u32,
-    /// Built-in policies are compiled into the binary and have no stored document.
+    /// Whether the policy is compiled into the binary. Such a policy has no stored document.
     #[serde(skip)]
     pub is_builtin: bool,
 }
@@ -155,7 +156,7 @@ pub struct OidcProvider {
     /// The issuer without its scheme, such as `login.example.org/realms/lab`. Policies refer to the
     /// provider by this name.
     pub name: String,
-    /// The issuer as it appears in tokens.
+    /// The issuer URL, exactly as it appears in the `iss` claim of tokens.
     pub url: String,
     /// Accepted token audiences.
     pub client_ids: BTreeSet<String>,
@@ -173,7 +174,7 @@ pub struct Account {
     pub alias: Option<String>,
 }
 
-macro_rules! documents {
+macro_rules! impl_document {
     ($($kind:literal: $document:ty;)*) => {$(
         impl Document for $document {
             const KIND: &'static str = $kind;
@@ -189,7 +190,7 @@ macro_rules! documents {
     )*};
 }
 
-documents! {
+impl_document! {
     "user": User;
     "group": Group;
     "role": Role;

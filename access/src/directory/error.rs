@@ -1,4 +1,4 @@
-//! Errors of IAM operations, with Amazon's messages where they exist.
+//! Errors of IAM operations, using Amazon's message if AWS has an equivalent error.
 
 use crate::PolicyError;
 use thiserror::Error;

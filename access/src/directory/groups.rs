@@ -10,9 +10,11 @@ use super::users::EntitySpec;
 impl Directory {
     pub fn group(&self, name: &str) -> Result<&Group, IamError> {
         let entry = self.groups.get(&name.to_ascii_lowercase());
-        let not_found =
+        let not_found_error =
             || IamError::NoSuchEntity(format!("The group with name {name} cannot be found."));
-        entry.map(|entry| &entry.document).ok_or_else(not_found)
+        entry
+            .map(|entry| &entry.document)
+            .ok_or_else(not_found_error)
     }
 
     pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
@@ -90,7 +92,7 @@ impl Directory {
     /// Deletes a group. Fails if it still has members or policies.
     pub fn delete_group(&self, name: &str) -> Result<Changes, IamError> {
         let group = self.group(name)?;
-        let prerequisite = if self.members(group).next().is_some() {
+        let required_step = if self.members(group).next().is_some() {
             "remove users from group"
         } else if !group.rights.inline.is_empty() {
             "delete policies"
@@ -100,7 +102,7 @@ impl Directory {
             return Ok(Changes::remove(group));
         };
         Err(IamError::DeleteConflict(format!(
-            "Cannot delete entity, must {prerequisite} first."
+            "Cannot delete entity, must {required_step} first."
         )))
     }
 }

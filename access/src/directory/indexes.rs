@@ -29,18 +29,17 @@ pub(super) struct Indexes {
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
     pub(super) users_by_key: Relation,
-    /// Maps a name to the unlisted keys whose display name or access key id equals that name. A key
-    /// is *unlisted* if no user's document lists it.
+    /// Indexes *unlisted* keys, which are access keys that appear in no user's document. Each key
+    /// is indexed under both its display name and its access key id.
     pub(super) unlisted_keys_by_name: Relation,
     /// Maps an unlisted key to the name of its implicit user in `Directory::users`. An implicit
-    /// user is one that has no document.
+    /// user has no stored document, and is derived from the access key.
     pub(super) implicit_users: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
     pub(super) unparsable_users: SharedMap<String, ()>,
     /// Maps a group to its members.
     pub(super) members: Relation,
-    /// Maps a managed policy's ARN to the number of entities that have it attached and the number
-    /// that use it as their permissions boundary.
+    /// Maps a managed policy's ARN to `(attachment count, permissions boundary count)`.
     pub(super) policy_usage: SharedMap<String, (usize, usize)>,
 }
 
@@ -66,8 +65,8 @@ impl Indexes {
         })
     }
 
-    /// Whether `key` is a non-root key that appears in no user's document. Such a key needs an
-    /// implicit user.
+    /// Whether `key` is a non-root key that appears in no user's document. Such a key gets an
+    /// implicit user (a user without a stored document).
     pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
         !key.is_root && self.users_by_key.get(key.access_key).next().is_none()
     }

@@ -1,7 +1,7 @@
 //! Operations on access keys, and the mapping from keys to users.
 //!
-//! A key that appears in no user's document was created by `tenfour admin user add`. It belongs to
-//! an *implicit user*, which gets a document when the user is first modified.
+//! `tenfour admin user add` can create a key that appears in no user's document. Such a key belongs
+//! to an *implicit user*, which has no stored document until the user is first modified.
 
 use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User};
@@ -26,8 +26,8 @@ pub struct KeyView<'a> {
 }
 
 impl User {
-    /// Whether the key is retired: it was deleted, but still identifies this user as a bucket
-    /// owner.
+    /// Whether the key is retired. A retired key was deleted, but its id remains this user's owner
+    /// id.
     pub fn is_retired_key(&self, access_key: &str) -> bool {
         self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
     }
@@ -41,12 +41,12 @@ impl User {
 }
 
 impl Directory {
-    /// Assigns each access key to its user. `keys` must be sorted. Keys that claim the same user
-    /// name must all be passed in the same call.
+    /// Assigns each access key to its user. `keys` must be sorted. Keys whose implicit users could
+    /// get the same name must all be passed in the same call.
     pub(super) fn resolve_key_holders(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
-        let mut name_counts: BTreeMap<String, usize> = BTreeMap::new();
+        let mut display_name_counts: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
-            *name_counts
+            *display_name_counts
                 .entry(key.display_name.to_ascii_lowercase())
                 .or_default() += 1;
         }
@@ -65,10 +65,10 @@ impl Directory {
                 continue;
             } else {
                 let is_name_unique =
-                    name_counts.get(&name) == Some(&1) && !self.users.contains_key(&name);
-                let has_valid_name = is_name_unique && is_valid_user_name(key.display_name);
+                    display_name_counts.get(&name) == Some(&1) && !self.users.contains_key(&name);
+                let can_use_display_name = is_name_unique && is_valid_user_name(key.display_name);
                 Some(self.add_implicit_user(
-                    if has_valid_name {
+                    if can_use_display_name {
                         key.display_name
                     } else {
                         key.access_key
@@ -87,7 +87,7 @@ impl Directory {
         }
     }
 
-    /// Adds an implicit user (one without a document). Returns the name of its entry in `users`.
+    /// Adds an implicit user (one without a document). Returns its key in the `users` map.
     fn add_implicit_user(&mut self, name: &str, access_key: &str) -> String {
         let entity = Entity {
             name: name.to_owned(),
@@ -102,18 +102,18 @@ impl Directory {
             owner: Some(access_key.to_owned()),
             ..User::default()
         };
-        let mut entry_key = name.to_ascii_lowercase();
-        if self.users.contains_key(&entry_key) {
-            // Two access keys may differ only in case, and then get the same entry name. Make this
-            // one unique: all other entry names are in lower case, so a name with the upper-case
-            // `KEY` cannot collide with them.
-            entry_key = format!("{entry_key}/KEY/{access_key}");
+        let mut map_key = name.to_ascii_lowercase();
+        if self.users.contains_key(&map_key) {
+            // Two access keys that differ only in case get the same lower-case map key, so add a
+            // unique suffix. The upper-case `KEY` in the suffix prevents a collision with ordinary
+            // entries, which are in lower case.
+            map_key = format!("{map_key}/KEY/{access_key}");
         }
-        self.users.insert(entry_key.clone(), user.into());
+        self.users.insert(map_key.clone(), user.into());
         self.indexes
             .implicit_users
-            .insert(access_key.to_owned(), entry_key.clone());
-        entry_key
+            .insert(access_key.to_owned(), map_key.clone());
+        map_key
     }
 
     /// Returns the user that holds a key, or `None` for root's keys and unknown keys.
@@ -124,8 +124,8 @@ impl Directory {
             .map(|entry| &entry.document)
     }
 
-    /// Returns the id under which the key's user owns buckets, or `None` for IAM users, whose
-    /// buckets belong to root.
+    /// Returns the id that is recorded as the owner of buckets created with this key. Returns
+    /// `None` for IAM users, whose buckets belong to root.
     pub fn owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
         self.user_for_key(access_key)
             .map_or(Some(access_key), |user| user.owner.as_deref())
@@ -193,9 +193,9 @@ impl Directory {
         Ok(Changes::default().and_change_key(access_key, KeyChange::SetEnabled(is_enabled)))
     }
 
-    /// Removes an access key. If the key is the user's owner id, it is retired instead, so that the
-    /// user keeps their buckets, quota and grants. Any other key cannot be removed while it owns
-    /// buckets (`owns_buckets`), because those buckets would pass to root.
+    /// Removes an access key. If the key is the user's owner id, it is retired (disabled, but its
+    /// record is kept), so that the user keeps their buckets, quota and grants. Removing any other
+    /// key fails if `owns_buckets` is true, because the key's buckets would pass to root.
     pub fn remove_key(
         &self,
         user_name: &str,

@@ -53,7 +53,7 @@ pub struct Credential<'a> {
     pub is_root: bool,
 }
 
-/// A document and its lazily compiled form.
+/// A document, and a cache of the parsed policies or identity derived from it.
 #[derive(Debug)]
 struct Entry<D, C> {
     document: D,
@@ -63,8 +63,9 @@ struct Entry<D, C> {
 /// Identifies a directory snapshot. Compared by pointer.
 type Generation = Arc<()>;
 
-/// Caches a value compiled from a document. Snapshots share entries, but the value may also depend
-/// on other documents. It is therefore valid only for the snapshot that computed it.
+/// Caches a value compiled from a document. The value is valid only for the snapshot that computed
+/// it: snapshots share entries, but the value may depend on other documents that differ between
+/// snapshots.
 #[derive(Debug)]
 struct CompiledCache<C>(RwLock<Option<(Generation, C)>>);
 

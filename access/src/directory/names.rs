@@ -14,8 +14,8 @@ const PATH_CHARS_MAX: usize = 512;
 const TAGS_MAX: usize = 50;
 
 fn is_valid_name(name: &str, max_len: usize) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
-    (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed)
+    let is_allowed_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
+    (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed_char)
 }
 
 /// Whether `name` is a valid user name.
@@ -26,16 +26,16 @@ pub fn is_valid_user_name(name: &str) -> bool {
 /// Escapes characters that control a terminal, reorder text, break a line, or are not allowed in
 /// XML. Stored display names may contain such characters.
 pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
-    let is_unsafe = |character: char| {
+    let needs_escaping = |character: char| {
         character.is_control()
             || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{fffe}' | '\u{ffff}')
     };
-    if !text.contains(is_unsafe) {
+    if !text.contains(needs_escaping) {
         return Cow::Borrowed(text);
     }
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if is_unsafe(character) {
+        if needs_escaping(character) {
             escaped.extend(character.escape_default());
         } else {
             escaped.push(character);
@@ -76,10 +76,10 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     if tags.len() > TAGS_MAX {
         return Err(IamError::quota_exceeded("TagsPerResource", TAGS_MAX));
     }
-    let is_allowed =
+    let is_allowed_char =
         |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
     let is_valid = |text: &str, max_len: usize| {
-        text.chars().count() <= max_len && text.chars().all(is_allowed)
+        text.chars().count() <= max_len && text.chars().all(is_allowed_char)
     };
     match tags
         .iter()

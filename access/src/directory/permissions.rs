@@ -10,6 +10,7 @@ use crate::policy::limits;
 
 /// Maximum number of managed policies attached to one entity.
 const ATTACHED_POLICIES_MAX: usize = 20;
+
 /// A user, group or role, identified by name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyHolder<'a> {
@@ -90,16 +91,16 @@ impl Directory {
         self.update_policy_set(holder, |policy_set| {
             Policy::parse_identity(text)?;
             policy_set.inline.insert(name.to_owned(), text.to_owned());
-            let limit = holder.max_inline_policy_chars();
+            let max_chars = holder.max_inline_policy_chars();
             if policy_set
                 .inline
                 .values()
                 .map(|text| limits::counted_chars(text))
                 .sum::<usize>()
-                > limit
+                > max_chars
             {
                 let message = format!(
-                    "Maximum policy size of {limit} bytes exceeded for {}",
+                    "Maximum policy size of {max_chars} bytes exceeded for {}",
                     holder.kind()
                 );
                 return Err(IamError::LimitExceeded(message));

@@ -156,7 +156,7 @@ impl Directory {
         is_default: bool,
         creation: &CreationInfo,
     ) -> Result<(Changes, u32), IamError> {
-        let mut policy = self.mutable_policy(arn)?.clone();
+        let mut policy = self.customer_policy(arn)?.clone();
         check_policy_text(text)?;
         if policy.versions.len() >= VERSIONS_MAX {
             let message = "A managed policy can have up to 5 versions. Before you create a new version, you \
@@ -185,7 +185,7 @@ impl Directory {
         version_number: u32,
         creation: &CreationInfo,
     ) -> Result<Changes, IamError> {
-        let mut policy = self.mutable_policy(arn)?.clone();
+        let mut policy = self.customer_policy(arn)?.clone();
         if !policy.versions.contains_key(&version_number) {
             return Err(no_such_version_error(arn, version_number));
         }
@@ -200,7 +200,7 @@ impl Directory {
         arn: &str,
         version_number: u32,
     ) -> Result<Changes, IamError> {
-        let mut policy = self.mutable_policy(arn)?.clone();
+        let mut policy = self.customer_policy(arn)?.clone();
         if policy.default == version_number {
             let message = "Cannot delete the default version of a policy.";
             return Err(IamError::DeleteConflict(message.to_owned()));
@@ -218,7 +218,7 @@ impl Directory {
         arn: &str,
         modify: impl FnOnce(&mut BTreeMap<String, String>),
     ) -> Result<Changes, IamError> {
-        let mut policy = self.mutable_policy(arn)?.clone();
+        let mut policy = self.customer_policy(arn)?.clone();
         modify(&mut policy.entity.tags);
         check_tags(&policy.entity.tags)?;
         Changes::put(&policy)
@@ -226,7 +226,7 @@ impl Directory {
 
     /// Deletes a policy. Fails if it is in use or has more than one version.
     pub fn delete_policy(&self, arn: &str) -> Result<Changes, IamError> {
-        let policy = self.mutable_policy(arn)?;
+        let policy = self.customer_policy(arn)?;
         let message = if self.policy_usage_counts(arn) != (0, 0) {
             "Cannot delete a policy attached to entities."
         } else if policy.versions.len() > 1 {
@@ -239,7 +239,7 @@ impl Directory {
     }
 
     /// Looks up a customer managed policy. Fails for built-in policies, which are immutable.
-    fn mutable_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
+    fn customer_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         let policy = self.managed_policy(arn)?;
         if policy.is_builtin {
             let message = format!("Policy {arn} is built in and cannot be changed.");

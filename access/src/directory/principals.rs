@@ -1,4 +1,4 @@
-//! Resolves the principals that bucket policies and trust policies name.
+//! Resolves the principals listed in bucket policies and trust policies.
 //!
 //! As on AWS, a stored policy is bound to the unique ids of the users and roles that it names. The
 //! policy therefore still applies to a renamed user, and does not apply to a new user or role that
@@ -77,10 +77,10 @@ impl Directory {
     }
 
     fn is_canonical_id(&self, id: &str) -> bool {
-        let has_id = |user: &super::User| user.owner.as_deref() == Some(id);
+        let has_canonical_id = |user: &super::User| user.owner.as_deref() == Some(id);
         self.root_identities.contains_key(id)
-            || self.user_for_key(id).is_some_and(has_id)
-            || self.users().any(has_id)
+            || self.user_for_key(id).is_some_and(has_canonical_id)
+            || self.users().any(has_canonical_id)
     }
 
     /// Returns the reason why `principal` cannot match any requester, or `None` if it can match
@@ -110,12 +110,14 @@ impl Directory {
             }
             PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY)
                 .then(|| format!("the service {name} never sends requests to this cluster")),
-            PolicyPrincipal::OtherAccount(account) => Some(format!("{account} is another account")),
+            PolicyPrincipal::OtherAccount(account) => {
+                Some(format!("account {account} is not this cluster's account"))
+            }
         }
     }
 
-    /// Resolves a new policy's principals to the unique ids that are stored with it. Fails if an
-    /// ARN in this account does not exactly match an existing user or role.
+    /// Resolves a new policy's principals to their unique ids, which the caller stores with the
+    /// policy. Fails if an ARN in this account does not exactly match an existing user or role.
     pub fn bind_principals(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids = PrincipalIds::new();
         for principal in policy.principals() {
@@ -139,21 +141,22 @@ impl Directory {
     /// Like [`Self::bind_principals`], but also rejects principals of other accounts. The cluster
     /// has only one account, and S3 rejects accounts that do not exist.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
-        let mut named_principals = policy.principals().filter(|principal| {
+        let mut arn_or_account_principals = policy.principals().filter(|principal| {
             matches!(
                 principal,
                 PolicyPrincipal::Arn(_) | PolicyPrincipal::OtherAccount(_)
             )
         });
-        match named_principals.find_map(|principal| self.unmatchable_reason(principal)) {
+        match arn_or_account_principals.find_map(|principal| self.unmatchable_reason(principal)) {
             Some(reason) => Err(invalid_principal_error(&reason)),
             None => self.bind_principals(policy),
         }
     }
 
     /// Renders a stored policy for clients. Renamed users appear with their new ARNs, and deleted
-    /// principals with their ids. Showing the old ARNs would be unsafe: a client that writes the
-    /// policy back could bind it to a new principal that has reused an old name.
+    /// principals with their ids. Showing the old ARNs would be unsafe. If a client wrote the
+    /// policy back, an old ARN could resolve to a different principal that has since taken the
+    /// name.
     pub fn render_with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
         let current_arns = ids.iter().map(|(arn, id)| {
             (

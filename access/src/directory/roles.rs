@@ -67,9 +67,11 @@ pub fn check_description(text: &str) -> Result<(), IamError> {
 impl Directory {
     pub fn role(&self, name: &str) -> Result<&Role, IamError> {
         let entry = self.roles.get(&name.to_ascii_lowercase());
-        let not_found =
+        let not_found_error =
             || IamError::NoSuchEntity(format!("The role with name {name} cannot be found."));
-        entry.map(|entry| &entry.document).ok_or_else(not_found)
+        entry
+            .map(|entry| &entry.document)
+            .ok_or_else(not_found_error)
     }
 
     /// Returns the role's parsed trust policy. Returns `None` if the policy cannot be parsed; such
@@ -134,10 +136,10 @@ impl Directory {
         Changes::put(&role)
     }
 
-    /// Deletes a role, which also ends its sessions. Fails if it still has policies.
+    /// Deletes a role, which also invalidates its sessions. Fails if the role still has policies.
     pub fn delete_role(&self, name: &str) -> Result<Changes, IamError> {
         let role = self.role(name)?;
-        let prerequisite = if !role.rights.inline.is_empty() {
+        let required_step = if !role.rights.inline.is_empty() {
             "delete policies"
         } else if !role.rights.attached.is_empty() {
             "detach all policies"
@@ -145,7 +147,7 @@ impl Directory {
             return Ok(Changes::remove(role));
         };
         Err(IamError::DeleteConflict(format!(
-            "Cannot delete entity, must {prerequisite} first."
+            "Cannot delete entity, must {required_step} first."
         )))
     }
 }

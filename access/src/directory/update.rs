@@ -12,12 +12,12 @@ use super::{Credential, Directory, Entry};
 use std::collections::BTreeSet;
 
 /// Returns the names that a key's implicit user could get: the display name and the access key id.
-fn claimed_names(key: Credential<'_>) -> [String; 2] {
+fn candidate_user_names(key: Credential<'_>) -> [String; 2] {
     [key.display_name, key.access_key].map(str::to_ascii_lowercase)
 }
 
 /// Parses a document. Returns `None` if it was removed or cannot be parsed.
-fn parse<D: Document>(text: Option<&str>) -> Option<D> {
+fn parse_document<D: Document>(text: Option<&str>) -> Option<D> {
     serde_json::from_str(text?).ok()
 }
 
@@ -56,21 +56,23 @@ impl Directory {
         for (document_name, text) in documents {
             match document_name.split_once('/') {
                 Some((User::KIND, name)) => {
-                    changed_users.push((name, parse::<User>(text), text.is_some()));
+                    changed_users.push((name, parse_document::<User>(text), text.is_some()));
                 }
-                Some((Group::KIND, name)) => directory.set_group(name, parse(text)),
-                Some((Role::KIND, name)) => directory.set_role(name, parse(text)),
+                Some((Group::KIND, name)) => directory.set_group(name, parse_document(text)),
+                Some((Role::KIND, name)) => directory.set_role(name, parse_document(text)),
                 Some((ManagedPolicy::KIND, name)) => {
                     directory.policies.set(
                         name.to_owned(),
-                        parse::<ManagedPolicy>(text).map(Entry::from),
+                        parse_document::<ManagedPolicy>(text).map(Entry::from),
                     );
                 }
                 Some((OidcProvider::KIND, name)) => {
-                    directory.providers.set(name.to_owned(), parse(text));
+                    directory
+                        .providers
+                        .set(name.to_owned(), parse_document(text));
                 }
                 _ if document_name == document_key::<Account>("settings") => {
-                    directory.account = parse(text).unwrap_or_default();
+                    directory.account = parse_document(text).unwrap_or_default();
                 }
                 _ => {}
             }
@@ -81,7 +83,7 @@ impl Directory {
         let mut changed_names: Vec<String> = keys
             .iter()
             .filter_map(|(_, key)| *key)
-            .flat_map(claimed_names)
+            .flat_map(candidate_user_names)
             .collect();
         for (name, user, _) in &changed_users {
             let old_user = self.users.get(*name).map(|entry| &entry.document);
@@ -128,28 +130,28 @@ impl Directory {
         directory
     }
 
-    /// Returns the keys that may now belong to a different user. Unlisted keys (those in no user's
-    /// document) compete for user names. A change to one key therefore also affects, transitively,
-    /// every key that claims the same name.
+    /// Returns the keys that may now belong to a different user. A key that is in no user's
+    /// document gets an implicit user, whose name depends on which other keys could use that name.
+    /// The search therefore follows shared candidate names transitively.
     fn find_affected_keys<'a>(
         &'a self,
-        mut keys: Vec<&'a str>,
-        mut names: Vec<String>,
+        mut pending_keys: Vec<&'a str>,
+        mut pending_names: Vec<String>,
     ) -> BTreeSet<String> {
         let (mut affected_keys, mut visited_names) = (BTreeSet::new(), BTreeSet::new());
         loop {
-            if let Some(access_key) = keys.pop() {
+            if let Some(access_key) = pending_keys.pop() {
                 if affected_keys.insert(access_key.to_owned()) {
-                    names.extend(
+                    pending_names.extend(
                         self.indexes
                             .credential(access_key)
                             .into_iter()
-                            .flat_map(claimed_names),
+                            .flat_map(candidate_user_names),
                     );
                 }
-            } else if let Some(name) = names.pop() {
+            } else if let Some(name) = pending_names.pop() {
                 if !visited_names.contains(&name) {
-                    keys.extend(
+                    pending_keys.extend(
                         self.indexes
                             .unlisted_keys_by_name
                             .get(&name)
@@ -173,7 +175,7 @@ impl Directory {
         for name in self
             .indexes
             .credential(access_key)
-            .map(claimed_names)
+            .map(candidate_user_names)
             .into_iter()
             .flatten()
         {
@@ -190,7 +192,7 @@ impl Directory {
             .filter_map(|access_key| indexes.credential(access_key))
             .collect();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
-            for name in claimed_names(*key) {
+            for name in candidate_user_names(*key) {
                 self.indexes
                     .unlisted_keys_by_name
                     .set(&name, key.access_key, true);
@@ -245,8 +247,8 @@ mod tests {
     use serde_json::json;
     use std::collections::BTreeMap;
 
-    /// There are few distinct names, so that user names and access keys often collide, sometimes
-    /// differing only in case.
+    /// Used as both user names and access keys. The set is small, so that names often collide. Some
+    /// names differ only in case.
     const NAMES: [&str; 6] = ["a", "A", "b", "B", "c", "no name"];
     const POLICY_ARN: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
 
@@ -281,7 +283,7 @@ mod tests {
     fn document(name: &str, key_index: usize, variant: usize) -> String {
         let (keys, attached) = (BTreeMap::from([(NAMES[key_index], 1)]), [POLICY_ARN]);
         match variant {
-            1 => "unreadable".to_owned(),
+            1 => "unparsable".to_owned(),
             2 => json!({ "entity": { "name": name }, "boundary": POLICY_ARN, "groups": ["g"] }).to_string(),
             _ => json!({ "entity": { "name": name }, "keys": keys, "rights": { "attached": attached } })
                 .to_string(),
@@ -297,17 +299,17 @@ mod tests {
             let mut directory = Directory::default();
             for batch in batches {
                 let (mut changed_keys, mut changed_documents) = (BTreeSet::new(), BTreeSet::new());
-                for (change_type, name_index, other_name_index, kind) in batch {
+                for (change_type, name_index, other_name_index, variant_index) in batch {
                     if change_type < 5 {
-                        keys.insert(NAMES[name_index], (kind > 0).then(|| credential(name_index, other_name_index, kind)));
+                        keys.insert(NAMES[name_index], (variant_index > 0).then(|| credential(name_index, other_name_index, variant_index)));
                         changed_keys.insert(NAMES[name_index]);
                         continue;
                     }
                     let name = NAMES[name_index].to_ascii_lowercase();
                     let document_key = format!("{}/{name}", if change_type == 8 { "role" } else { "user" });
-                    match kind {
+                    match variant_index {
                         0 => documents.remove(&document_key),
-                        _ => documents.insert(document_key.clone(), document(&name, other_name_index, kind)),
+                        _ => documents.insert(document_key.clone(), document(&name, other_name_index, variant_index)),
                     };
                     changed_documents.insert(document_key);
                 }

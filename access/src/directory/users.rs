@@ -45,9 +45,11 @@ impl EntitySpec<'_> {
 impl Directory {
     pub fn user(&self, name: &str) -> Result<&User, IamError> {
         let entry = self.users.get(&name.to_ascii_lowercase());
-        let not_found =
+        let not_found_error =
             || IamError::NoSuchEntity(format!("The user with name {name} cannot be found."));
-        entry.map(|entry| &entry.document).ok_or_else(not_found)
+        entry
+            .map(|entry| &entry.document)
+            .ok_or_else(not_found_error)
     }
 
     /// Creates a user without access keys.
@@ -77,14 +79,15 @@ impl Directory {
         Ok(())
     }
 
-    /// Stores a document for an implicit user (one that has none yet). The user then keeps its name
-    /// even if another access key with the same display name is added.
+    /// Stores a document for a user that so far exists only as an access key (an implicit user).
+    /// The user then keeps its name even if another access key with the same display name is added.
     pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
         Changes::put(self.user(name)?)
     }
 
-    /// Returns the document that records when a new implicit user was created. A user whose name is
-    /// taken or invalid gets none, since it is known by its access key, which need not be a valid
+    /// Returns the changes that store a document, with creation time `now_s`, for the user of the
+    /// new access key `key`. Returns no changes if the key's display name is taken or is not a
+    /// valid user name. Such a user is named after its access key id, which may not be a valid
     /// document name.
     pub fn record_creation(&self, key: Credential<'_>, now_s: u64) -> Result<Changes, IamError> {
         let (name, access_key) = (key.display_name, key.access_key);
@@ -117,7 +120,7 @@ impl Directory {
             names::check_path(path)?;
             path.clone_into(&mut user.entity.path);
         }
-        let Some(new_name) = new_name.filter(|candidate| *candidate != user.entity.name) else {
+        let Some(new_name) = new_name.filter(|new_name| *new_name != user.entity.name) else {
             return Changes::put(&user);
         };
         names::check_name("newUserName", new_name, NAME_CHARS_MAX)?;
@@ -129,12 +132,12 @@ impl Directory {
         if document_key::<User>(&old_name) != document_key::<User>(new_name) {
             changes = changes.and_remove::<User>(&old_name);
         }
-        let rename_key = |changes: Changes, access_key: &str| {
+        let add_key_rename = |changes: Changes, access_key: &str| {
             changes.and_change_key(access_key, KeyChange::Rename(new_name.to_owned()))
         };
         Ok(self
             .stored_keys(&user)
-            .fold(changes.and_put(&user)?, rename_key))
+            .fold(changes.and_put(&user)?, add_key_rename))
     }
 
     /// Applies `modify` to a user's tags.
@@ -188,9 +191,9 @@ impl Directory {
     /// Deletes a user. Fails if it still has access keys, policies or groups.
     pub fn delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
-        let conflict_error = |prerequisite: &str| {
+        let conflict_error = |required_step: &str| {
             Err(IamError::DeleteConflict(format!(
-                "Cannot delete entity, must {prerequisite} first."
+                "Cannot delete entity, must {required_step} first."
             )))
         };
         if self.user_keys(user).next().is_some() {

@@ -1,4 +1,4 @@
-//! ARN patterns. Each of the six parts is matched separately.
+//! ARN patterns. Each of an ARN's six colon-separated parts is matched separately.
 
 use super::bigrams::Bigrams;
 use super::error::ParseError;
@@ -69,11 +69,11 @@ impl Arn {
         let Self::SinglePattern(pattern) = self else {
             return false;
         };
-        let key_suffix = pattern
+        let after_bucket_name = pattern
             .literal_prefix()
             .strip_prefix("arn:aws:s3:::")
             .and_then(|name| name.strip_prefix(bucket));
-        key_suffix
+        after_bucket_name
             .is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_literal())
     }
 
@@ -81,7 +81,7 @@ impl Arn {
     pub(super) fn is_bucket(&self, bucket: &str) -> bool {
         self.is_literal()
             && self.is_within_bucket(bucket)
-            && !matches!(self, Self::SinglePattern(name) if name.literal_prefix().contains('/'))
+            && !matches!(self, Self::SinglePattern(pattern) if pattern.literal_prefix().contains('/'))
     }
 
     /// Returns bigrams (pairs of adjacent bytes) that occur in every ARN that matches this pattern.

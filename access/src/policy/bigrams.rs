@@ -2,10 +2,11 @@
 //! statements do not match.
 //!
 //! A string that matches a pattern contains all of the pattern's literals, and therefore all of
-//! their bigrams (pairs of adjacent bytes). A statement can thus be skipped if the requested
-//! resource lacks one of its bigrams. A statement's bigrams are computed when the policy is parsed,
-//! and the resource's once per decision. The filter uses a single hash function. False positives
-//! are possible, so a statement that passes the filter must still be matched in full.
+//! their bigrams (pairs of adjacent bytes). A statement can thus be skipped if one of the
+//! statement's bigrams is missing from the requested resource. A statement's bigrams are computed
+//! when the policy is parsed. The resource's bigrams are computed once per decision. The filter
+//! uses a single hash function. False positives are possible, so a statement that passes the filter
+//! must still be matched in full.
 
 use crate::Request;
 
@@ -56,7 +57,7 @@ impl Bigrams {
         }))
     }
 
-    /// Subset test. Hash collisions can cause false positives.
+    /// Whether every bigram of `self` is in `superset`. Hash collisions can cause false positives.
     pub(super) fn is_subset_of(&self, superset: &Self) -> bool {
         self.0
             .iter()

@@ -102,7 +102,7 @@ const BUCKET_ACTIONS: [&str; 55] = [
     "untagresource",
 ];
 
-fn matches_any(action: &Pattern, names: &[&str]) -> bool {
+fn matches_any_s3_action(action: &Pattern, names: &[&str]) -> bool {
     names
         .iter()
         .any(|name| action.matches_action(&format!("s3:{name}")))
@@ -110,9 +110,9 @@ fn matches_any(action: &Pattern, names: &[&str]) -> bool {
 
 /// Whether the pattern matches at least one known S3 action.
 pub(super) fn is_s3_action(action: &Pattern) -> bool {
-    matches_any(action, &OBJECT_ACTIONS)
-        || matches_any(action, &BUCKET_ACTIONS)
-        || matches_any(action, &["listallmybuckets"])
+    matches_any_s3_action(action, &OBJECT_ACTIONS)
+        || matches_any_s3_action(action, &BUCKET_ACTIONS)
+        || matches_any_s3_action(action, &["listallmybuckets"])
 }
 
 /// Rejects a statement whose resources or actions do not apply to `bucket`.
@@ -124,7 +124,7 @@ pub(super) fn check_statement(statement: &Statement, bucket: &str) -> Result<(),
     if !resources.clone().all(|arn| arn.is_within_bucket(bucket)) {
         return Err(ParseError::new("Policy has invalid resource"));
     }
-    let has_resource_element = statement
+    let has_non_negated_resources = statement
         .resources
         .as_ref()
         .is_some_and(|resources| !resources.is_negated);
@@ -133,15 +133,15 @@ pub(super) fn check_statement(statement: &Statement, bucket: &str) -> Result<(),
     let MatchList { list, is_negated } = &statement.actions;
     for action in list {
         let (is_object_action, is_bucket_action) = (
-            matches_any(action, &OBJECT_ACTIONS),
-            matches_any(action, &BUCKET_ACTIONS),
+            matches_any_s3_action(action, &OBJECT_ACTIONS),
+            matches_any_s3_action(action, &BUCKET_ACTIONS),
         );
         if !is_object_action && !is_bucket_action {
             return Err(ParseError::new("Policy has invalid action"));
         }
         let applies_to_a_resource = is_object_action && !object_arns.is_empty()
             || is_bucket_action && !bucket_arns.is_empty();
-        if has_resource_element && !is_negated && !applies_to_a_resource {
+        if has_non_negated_resources && !is_negated && !applies_to_a_resource {
             return Err(ParseError::new(
                 "Action does not apply to any resource(s) in statement",
             ));

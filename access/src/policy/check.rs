@@ -1,5 +1,5 @@
-//! Finds policy statements that are valid but can never apply. Such a `Deny` statement protects
-//! nothing.
+//! Finds policy statements that are valid but can never apply. This matters most for a `Deny`
+//! statement, which then gives no protection.
 
 use super::Policy;
 use super::bucket::is_s3_action;
@@ -79,7 +79,7 @@ impl Policy {
                     condition.key
                 )
             });
-            let action_problem = (is_s3_only(statement)
+            let action_problem = (has_only_s3_actions(statement)
                 && !statement.actions.list.iter().any(is_s3_action))
             .then(|| "none of the statement's actions exist".to_owned());
             findings.extend(
@@ -99,7 +99,7 @@ impl Policy {
 }
 
 /// Whether all of the statement's actions are S3 actions.
-fn is_s3_only(statement: &Statement) -> bool {
+fn has_only_s3_actions(statement: &Statement) -> bool {
     let actions = &statement.actions;
     !actions.is_negated
         && actions
@@ -113,21 +113,22 @@ fn is_s3_only(statement: &Statement) -> bool {
 fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
     let key = &*condition.key;
     let is_bucket_policy = statement.principals.is_some() && statement.resources.is_some();
-    let is_s3_only = is_bucket_policy || is_s3_only(statement);
-    let is_absent = match availability(key) {
+    let covers_only_s3 = is_bucket_policy || has_only_s3_actions(statement);
+    let is_key_always_absent = match availability(key) {
         Some(KeyAvailability::General) => false,
         Some(KeyAvailability::Actions(actions)) => {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
         Some(KeyAvailability::Absent) => true,
-        // Tag keys can still be present in IAM and STS requests, which supply the tags of users and
-        // roles.
-        Some(KeyAvailability::BucketTag) => is_s3_only || key.starts_with("s3:"),
-        // A key that S3 does not know can still be supplied by IAM, STS or an identity provider.
+        // S3 requests never supply these keys, but IAM and STS requests supply `aws:ResourceTag/`
+        // for users and roles.
+        Some(KeyAvailability::BucketTag) => covers_only_s3 || key.starts_with("s3:"),
+        // A key that is not an S3 condition key can still be supplied by IAM, STS or an identity
+        // provider.
         None => {
-            is_s3_only
+            covers_only_s3
                 || !(is_provider_key(key) || key.starts_with("iam:") || key.starts_with("sts:"))
         }
     };
-    is_absent && !condition.holds_without_key()
+    is_key_always_absent && !condition.holds_without_key()
 }

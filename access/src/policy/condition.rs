@@ -47,7 +47,8 @@ pub(super) enum Operator {
     Bool(Box<[bool]>),
     Binary(Box<[Box<[u8]>]>),
     Ip(Box<[Network]>),
-    /// Whether the key must be missing.
+    /// The `Null` operator: `true` requires the key to be missing, and `false` requires it to be
+    /// present.
     Null(Box<[bool]>),
 }
 
@@ -74,7 +75,8 @@ impl Comparison {
 }
 
 impl Condition {
-    /// Parses one operator's block of a `Condition` element into one condition per key.
+    /// Parses the keys and values listed under one operator of a `Condition` element. Returns one
+    /// condition per key.
     pub(super) fn parse_all(
         operator: &str,
         keys: &Json,
@@ -111,14 +113,14 @@ impl Condition {
         let (if_exists, name) = name
             .strip_suffix("IfExists")
             .map_or((false, name), |name| (true, name));
-        let (is_negated, positive_name) = split_negation(name);
+        let (is_negated, non_negated_name) = split_negation(name);
         let mut values = scalar_strings(values)?;
         if key.eq_ignore_ascii_case(COPY_SOURCE) {
             values
                 .iter_mut()
                 .for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
         }
-        let parsed_operator = Operator::parse(positive_name, &values, has_variables)?;
+        let parsed_operator = Operator::parse(non_negated_name, &values, has_variables)?;
         let parsed_operator = parsed_operator.filter(|parsed_operator| {
             !matches!(parsed_operator, Operator::Null(_))
                 || quantifier == Quantifier::Single && !if_exists
@@ -184,7 +186,8 @@ impl Condition {
         }
     }
 
-    /// Whether the condition holds only if the request has one of the listed values.
+    /// Whether satisfying the condition requires the request to have one of the policy's values for
+    /// the key.
     pub(super) fn requires_listed_value(&self) -> bool {
         !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }
@@ -326,13 +329,13 @@ impl Operator {
 
 fn parse_each<T>(
     values: &[&str],
-    expected_kind: &str,
+    expected_type: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<Box<[T]>, ParseError> {
     let parse = |text: &&str| {
         parse(text).ok_or_else(|| {
             ParseError::new(format!(
-                "Invalid value in policy condition: {text:?} is not {expected_kind}"
+                "Invalid value in policy condition: {text:?} is not {expected_type}"
             ))
         })
     };

@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use thiserror::Error;
 
-/// Describes why a policy is invalid and where. Uses AWS's error message if AWS has an equivalent
-/// error.
+/// Describes why a policy is invalid, and where in the policy the error is. Uses AWS's error
+/// message if AWS has an equivalent error.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0}")]
 pub struct PolicyError(pub String);

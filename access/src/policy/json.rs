@@ -25,7 +25,7 @@ impl Json {
         let syntax_error =
             |error: serde_json::Error| ParseError::new(format!("Syntax errors in policy. {error}"));
         let mut reader = serde_json::Deserializer::from_str(text);
-        let value = DepthBudget(DEPTH_MAX)
+        let value = DepthLimitedVisitor(DEPTH_MAX)
             .deserialize(&mut reader)
             .map_err(syntax_error)?;
         reader.end().map_err(syntax_error)?;
@@ -49,10 +49,10 @@ impl Json {
     }
 }
 
-/// A deserializer for `Json` that holds the remaining nesting depth.
-struct DepthBudget(u8);
+/// Deserializes a `Json` value. The field is the remaining nesting depth.
+struct DepthLimitedVisitor(u8);
 
-impl<'de> DeserializeSeed<'de> for DepthBudget {
+impl<'de> DeserializeSeed<'de> for DepthLimitedVisitor {
     type Value = Json;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
@@ -60,15 +60,15 @@ impl<'de> DeserializeSeed<'de> for DepthBudget {
     }
 }
 
-impl DepthBudget {
-    fn descend<E: Error>(&self) -> Result<u8, E> {
+impl DepthLimitedVisitor {
+    fn child_depth_limit<E: Error>(&self) -> Result<u8, E> {
         self.0
             .checked_sub(1)
             .ok_or_else(|| E::custom("nesting is too deep"))
     }
 }
 
-impl<'de> Visitor<'de> for DepthBudget {
+impl<'de> Visitor<'de> for DepthLimitedVisitor {
     type Value = Json;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -104,16 +104,16 @@ impl<'de> Visitor<'de> for DepthBudget {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
-        let remaining_depth = self.descend()?;
+        let remaining_depth = self.child_depth_limit()?;
         let mut list = Vec::new();
-        while let Some(value) = values.next_element_seed(DepthBudget(remaining_depth))? {
+        while let Some(value) = values.next_element_seed(DepthLimitedVisitor(remaining_depth))? {
             list.push(value);
         }
         Ok(Json::List(list))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
-        let remaining_depth = self.descend()?;
+        let remaining_depth = self.child_depth_limit()?;
         let mut object: Vec<(String, Json)> = Vec::new();
         while let Some(name) = entries.next_key::<String>()? {
             if object
@@ -122,7 +122,10 @@ impl<'de> Visitor<'de> for DepthBudget {
             {
                 return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
             }
-            object.push((name, entries.next_value_seed(DepthBudget(remaining_depth))?));
+            object.push((
+                name,
+                entries.next_value_seed(DepthLimitedVisitor(remaining_depth))?,
+            ));
         }
         Ok(Json::Object(object))
     }

@@ -40,7 +40,7 @@ pub(super) enum Token {
     /// `?`: one character.
     AnyChar,
     /// A policy variable: a lower-case condition key and an optional default. The default is used
-    /// unless the request has exactly one value for the key.
+    /// if the request has no value or several values for the key.
     Variable(Box<str>, Option<Box<str>>),
 }
 
@@ -78,7 +78,8 @@ impl Pattern {
         }
     }
 
-    /// Like [`Self::literal_prefix`], but continues through variables that have a value.
+    /// Like [`Self::literal_prefix`], but substitutes variables. The prefix ends at the first
+    /// wildcard, or at the first variable without a value.
     pub(super) fn resolved_prefix(&self, request: &Request<'_>) -> String {
         match self {
             Self::Tokens(tokens) => tokens
@@ -208,7 +209,7 @@ fn flush_literal(tokens: &mut Vec<Token>, literal: &mut String) {
     }
 }
 
-/// Parses the `${…}` at the start of `text`, and returns it with the remaining text.
+/// Parses the `${…}` at the start of `text`. Returns its token and the remaining text.
 fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     let invalid_variable_error = || ParseError::new(format!("Invalid policy variable: {text:?}"));
     let body = text.strip_prefix("${").ok_or_else(invalid_variable_error)?;
@@ -251,8 +252,8 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
         return false;
     }
     let (mut tokens, mut text) = (tokens, text);
-    // The point to return to after a mismatch: the tokens after the most recent `*`, and the suffix
-    // of the text that those tokens were last tried against.
+    // Where to resume after a mismatch. Holds the tokens after the most recent `*`, and the
+    // remaining text at the start of the last attempt to match them.
     let mut backtrack_point: Option<(&[Token], &str)> = None;
     loop {
         let next_state = match tokens.split_first() {

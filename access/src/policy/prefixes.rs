@@ -1,14 +1,14 @@
-//! The places that a policy names, from which a user who may not list everything can start to
-//! browse.
+//! Extracts the buckets and key prefixes that a policy names. A user who is not allowed to list
+//! everything can start browsing from these prefixes.
 
 use super::Policy;
 use super::arn::Arn;
 use crate::request::Request;
 
 impl Policy {
-    /// Returns the resources of the `Allow` statements, each up to its first wildcard, with the
-    /// request's values for variables. They are only candidates: principals, actions, conditions
-    /// and `Deny` statements are not considered.
+    /// Returns the resource ARNs of the `Allow` statements, each truncated at its first wildcard.
+    /// Policy variables are replaced with the request's values. Access to these prefixes may still
+    /// be denied: principals, actions, conditions and `Deny` statements are not considered.
     pub fn resource_prefixes(&self, request: &Request<'_>) -> Vec<String> {
         let statements = self
             .statements

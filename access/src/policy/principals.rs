@@ -23,21 +23,22 @@ pub(crate) enum PolicyPrincipal {
     Federated(Box<str>),
     /// One of Amazon's services.
     Service(Box<str>),
-    /// Never matches, because a cluster is a single account.
+    /// Another account. It never matches, because a cluster is a single account.
     OtherAccount(Box<str>),
 }
 
 /// How a statement matches the requester, ordered from weakest to strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum PrincipalMatch {
-    /// By account only. The requester's identity policies must also allow the request.
+    /// The statement names only the account. The requester's identity policies must also allow the
+    /// request.
     Account,
-    /// By the role that the session assumed, or by the user who requested the session. The
-    /// permissions boundary and session policies still apply.
+    /// The statement names the role that the session assumed, or the user who requested the
+    /// session. The permissions boundary and session policies still apply.
     RoleOrIssuer,
-    /// By `*`.
+    /// The statement's principal is `*`.
     Wildcard,
-    /// By the requester's own identity.
+    /// The statement names the requester itself.
     Direct,
 }
 
@@ -119,7 +120,7 @@ impl PolicyPrincipal {
 
     /// Returns how this entry matches `principal`, if it does.
     pub(super) fn matches(&self, principal: &Principal) -> Option<PrincipalMatch> {
-        let direct_match_if = |matches: bool| matches.then_some(PrincipalMatch::Direct);
+        let direct_match_if = |is_match: bool| is_match.then_some(PrincipalMatch::Direct);
         let match_without_issuer = match self {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
@@ -137,7 +138,8 @@ impl PolicyPrincipal {
                 _ => None,
             },
             // A federated user carries its issuer's canonical id only so that its objects have an
-            // owner. The id therefore does not count as a direct match.
+            // owner. A statement that names this id therefore does not match the federated user
+            // directly.
             Self::Canonical(id) => direct_match_if(
                 principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
             ),

@@ -1,4 +1,5 @@
-//! S3's definition of a public policy: one that grants access beyond fixed principals or networks.
+//! S3's definition of a public policy: one whose grants are not limited to specific principals or
+//! networks.
 
 use super::arn::Arn;
 use super::condition::{Condition, Operator};
@@ -8,8 +9,8 @@ use super::statement::Statement;
 use crate::{Context, Principal, Request};
 
 /// Condition keys that make a statement non-public when they are compared with fixed values. The
-/// requester cannot choose the value of any of these keys. AWS's list also includes the KMS key id,
-/// which is omitted here because the requester sets it in a header.
+/// requester cannot choose the value of any of these keys. AWS's list also includes the KMS key id.
+/// This list omits it, because the requester sets it in a header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",

@@ -16,7 +16,7 @@ pub(super) enum PolicyKind {
     Identity,
     /// A bucket.
     Resource,
-    /// A role, as its trust policy. The policy names no resource.
+    /// A role. The policy is the role's trust policy, and names no resource.
     Trust,
 }
 
@@ -87,13 +87,13 @@ impl Statement {
             }
             None => return Err(ParseError::new("Missing required field Effect")),
         };
-        let resources = elements.resources(kind, has_variables)?;
+        let resources = elements.parse_resources(kind, has_variables)?;
         Ok(Self {
             label: label.into(),
             sid,
             is_allow,
             principals: elements.parse_principals(kind, is_allow)?,
-            actions: elements.actions(kind)?,
+            actions: elements.parse_actions(kind)?,
             resource_bigrams: resources
                 .as_ref()
                 .map_or_else(Bigrams::default, common_bigrams),
@@ -231,7 +231,7 @@ impl<'a> StatementElements<'a> {
         }
     }
 
-    fn actions(&self, kind: PolicyKind) -> Result<MatchList<Pattern>, ParseError> {
+    fn parse_actions(&self, kind: PolicyKind) -> Result<MatchList<Pattern>, ParseError> {
         let element = self.get_or_negated("Action", "NotAction")?;
         let (element, is_negated) =
             element.ok_or_else(|| ParseError::new("Policy statement must contain actions."))?;
@@ -240,7 +240,7 @@ impl<'a> StatementElements<'a> {
             let has_service_prefix = action == "*"
                 || action
                     .split_once(':')
-                    .is_some_and(|(vendor, name)| !vendor.is_empty() && !name.is_empty());
+                    .is_some_and(|(service, name)| !service.is_empty() && !name.is_empty());
             if !has_service_prefix
                 || action.contains(|character: char| !character.is_ascii_graphic())
             {
@@ -276,7 +276,7 @@ impl<'a> StatementElements<'a> {
         Ok(MatchList { list, is_negated })
     }
 
-    fn resources(
+    fn parse_resources(
         &self,
         kind: PolicyKind,
         has_variables: bool,

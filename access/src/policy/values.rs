@@ -5,11 +5,11 @@ use time::{Date, Month};
 
 /// Numbers and times are stored as fixed-point integers, in billionths, so that comparisons are
 /// exact.
-const SCALE: i128 = 1_000_000_000;
+const FIXED_POINT_SCALE: i128 = 1_000_000_000;
 const FRACTION_DIGITS_MAX: usize = 9;
 const INTEGER_DIGITS_MAX: usize = 20;
 
-/// Parses a decimal number, and returns it multiplied by `SCALE`.
+/// Parses a decimal number, and returns it multiplied by `FIXED_POINT_SCALE`.
 pub(super) fn parse_number(text: &str) -> Option<i128> {
     let (is_negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),
@@ -23,9 +23,9 @@ pub(super) fn parse_number(text: &str) -> Option<i128> {
     if !is_within_digit_limits || !are_digits(integer) || !are_digits(fraction) {
         return None;
     }
-    let missing_digits = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
-    let fraction = fraction.parse::<i128>().ok()? * 10_i128.pow(missing_digits);
-    let value = integer.parse::<i128>().ok()? * SCALE + fraction;
+    let padding_digit_count = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
+    let fraction = fraction.parse::<i128>().ok()? * 10_i128.pow(padding_digit_count);
+    let value = integer.parse::<i128>().ok()? * FIXED_POINT_SCALE + fraction;
     Some(if is_negative { -value } else { value })
 }
 
@@ -52,7 +52,7 @@ pub(super) fn parse_date(text: &str) -> Option<i128> {
     let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
     let year = i32::try_from(year).ok()?;
     let date = Date::from_calendar_date(year, month, u8::try_from(day_of_month).ok()?).ok()?;
-    let midnight_ns = i128::from(date.midnight().assume_utc().unix_timestamp()) * SCALE;
+    let midnight_ns = i128::from(date.midnight().assume_utc().unix_timestamp()) * FIXED_POINT_SCALE;
     Some(midnight_ns + time_text.map_or(Some(0), parse_time_of_day)?)
 }
 
@@ -75,7 +75,10 @@ fn parse_time_of_day(text: &str) -> Option<i128> {
     let seconds = parse_number(seconds).filter(|_| {
         parse_digits(whole_seconds, 2).is_some_and(|whole_seconds| whole_seconds < 60)
     })?;
-    Some((parse_hh_mm_as_minutes(hours_and_minutes)? - offset_minutes) * 60 * SCALE + seconds)
+    Some(
+        (parse_hh_mm_as_minutes(hours_and_minutes)? - offset_minutes) * 60 * FIXED_POINT_SCALE
+            + seconds,
+    )
 }
 
 fn parse_hh_mm_as_minutes(text: &str) -> Option<i128> {
@@ -156,9 +159,12 @@ mod tests {
 
     #[test]
     fn numbers_are_parsed_exactly() {
-        assert_eq!(parse_number("10"), Some(10 * SCALE));
-        assert_eq!(parse_number("-0.5"), Some(-SCALE / 2));
-        assert_eq!(parse_number("+10.000000001"), Some(10 * SCALE + 1));
+        assert_eq!(parse_number("10"), Some(10 * FIXED_POINT_SCALE));
+        assert_eq!(parse_number("-0.5"), Some(-FIXED_POINT_SCALE / 2));
+        assert_eq!(
+            parse_number("+10.000000001"),
+            Some(10 * FIXED_POINT_SCALE + 1)
+        );
         assert!(parse_number("18446744073709551615").is_some());
         for text in [
             "",
@@ -178,7 +184,7 @@ mod tests {
 
     #[test]
     fn w3c_dates_and_epoch_seconds_are_parsed() {
-        let expected = Some(1_714_557_600 * SCALE);
+        let expected = Some(1_714_557_600 * FIXED_POINT_SCALE);
         for text in [
             "2024-05-01T10:00Z",
             "2024-05-01T10:00:00Z",
@@ -190,7 +196,10 @@ mod tests {
         }
         assert_eq!(parse_date("2024"), parse_date("2024-01-01T00:00Z"));
         assert_eq!(parse_date("2024-05"), parse_date("2024-05-01"));
-        assert_eq!(parse_date("1970-01-01T00:00:00.25Z"), Some(SCALE / 4));
+        assert_eq!(
+            parse_date("1970-01-01T00:00:00.25Z"),
+            Some(FIXED_POINT_SCALE / 4)
+        );
         for text in [
             "",
             "T",

@@ -105,7 +105,7 @@ fn bucket_policy_rejects_unknown_or_inapplicable_keys() {
 }
 
 #[test]
-fn condition_that_anonymous_caller_can_satisfy_leaves_policy_public() {
+fn policy_stays_public_if_anonymous_caller_can_satisfy_its_condition() {
     for (condition, is_public) in [
         (
             r#"{"StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "default"}}"#,
@@ -147,7 +147,7 @@ fn oidc_provider_name_may_have_trailing_slash() {
                 context(&[("id.example:sub", subject)]),
             );
             let scenario = Scenario {
-                bucket: &trust_policy,
+                resource_policy: &trust_policy,
                 ..Scenario::default()
             };
             scenario

@@ -411,7 +411,7 @@ fn operators_evaluate_as_documented() {
     }
 }
 
-/// An unparsable request value neither satisfies an `Allow` nor evades a `Deny`.
+/// With an unparsable request value, a condition is false in an `Allow` and true in a `Deny`.
 #[test]
 fn unparsable_values_fail_closed() {
     let cases: [(&str, &[(&str, &str)]); 6] = [

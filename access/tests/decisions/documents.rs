@@ -203,7 +203,7 @@ fn invalid_identity_policies_are_rejected() {
         let error = error_text(Policy::parse_identity(&text));
         assert!(
             error.contains(expected_message),
-            "{error}\n  instead of {expected_message}\n  for {text}"
+            "got error: {error}\n  expected: {expected_message}\n  policy: {text}"
         );
     }
 }
@@ -313,7 +313,7 @@ fn invalid_bucket_policies_are_rejected() {
         let error = error_text(Policy::parse_bucket(&text, "data"));
         assert!(
             error.contains(expected_message),
-            "{error}\n  instead of {expected_message}\n  for {text}"
+            "got error: {error}\n  expected: {expected_message}\n  policy: {text}"
         );
     }
     let valid_policy = build_policy(
@@ -373,7 +373,7 @@ fn invalid_trust_policies_are_rejected() {
         )));
         assert!(
             error.contains(expected_message),
-            "{error}\n  instead of {expected_message}"
+            "got error: {error}\n  expected: {expected_message}"
         );
     }
 }

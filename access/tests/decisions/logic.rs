@@ -14,7 +14,7 @@ fn bucket_statement(effect: &str, principal: &str) -> String {
     )
 }
 
-fn allow_statement(principal: &str) -> String {
+fn bucket_allow_statement(principal: &str) -> String {
     bucket_statement("Allow", &format!(r#""Principal": {principal}"#))
 }
 
@@ -24,7 +24,7 @@ fn allow_statement(principal: &str) -> String {
 fn explicit_deny_always_wins() {
     let (alice, public_allow, no_policies) = (
         user("alice"),
-        allow_statement(r#""*""#),
+        bucket_allow_statement(r#""*""#),
         Scenario::default(),
     );
     let denying_bucket_policy = format!(
@@ -33,7 +33,7 @@ fn explicit_deny_always_wins() {
     );
     let allowing_scenario = Scenario {
         identity: ALLOW_GET,
-        bucket: &public_allow,
+        resource_policy: &public_allow,
         is_owner: true,
         has_acl_grant: true,
         ..no_policies
@@ -54,7 +54,7 @@ fn explicit_deny_always_wins() {
             ..allowing_scenario
         },
         Scenario {
-            bucket: &denying_bucket_policy,
+            resource_policy: &denying_bucket_policy,
             ..allowing_scenario
         },
     ] {
@@ -74,10 +74,10 @@ fn explicit_deny_always_wins() {
     );
 }
 
-/// From the same page: permissions are the intersection of the identity policies, the boundary and
-/// the session policies. If there are several session policies, only one of them must allow the
-/// request. For example, Amazon Cognito gives guests two session policies, one of which only allows
-/// sending metrics.
+/// From AWS's page on policy evaluation logic: permissions are the intersection of the identity
+/// policies, the boundary and the session policies. If there are several session policies, only one
+/// of them must allow the request. For example, Amazon Cognito gives guests two session policies,
+/// one of which only allows sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let no_policies = Scenario::default();
@@ -216,8 +216,8 @@ fn boundaries_and_session_policies_restrict_access() {
     );
 }
 
-/// From the same page, "Resource-based policies": whether the boundary and session policies apply
-/// depends on which principal the bucket policy names.
+/// From AWS's page on policy evaluation logic, "Resource-based policies": whether the boundary and
+/// session policies apply depends on which principal the bucket policy names.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
     let (alice, bob, role_session, anonymous) = (
@@ -270,25 +270,25 @@ fn bucket_policy_applies_to_named_principals() {
         ),
     ];
     for (principal, expected_allowed) in cases {
-        let policy = allow_statement(&principal);
+        let policy = bucket_allow_statement(&principal);
         let scenario = Scenario {
-            bucket: &policy,
+            resource_policy: &policy,
             ..Scenario::default()
         };
-        let actual =
+        let actual_allowed =
             [&alice, &bob, &role_session, &anonymous].map(|requester| scenario.can_get(requester));
-        assert_eq!(actual, expected_allowed, "{principal}");
+        assert_eq!(actual_allowed, expected_allowed, "{principal}");
     }
     let is_limited_by_boundary_and_by_session = |principal: &str, requester: &Principal| {
-        let policy = allow_statement(principal);
+        let policy = bucket_allow_statement(principal);
         let allowed_with_boundary = Scenario {
-            bucket: &policy,
+            resource_policy: &policy,
             boundary: ALLOW_PUT,
             ..Scenario::default()
         }
         .can_get(requester);
         let allowed_with_session_policy = Scenario {
-            bucket: &policy,
+            resource_policy: &policy,
             session: &[ALLOW_PUT],
             ..Scenario::default()
         }
@@ -319,7 +319,7 @@ fn bucket_policy_applies_to_named_principals() {
 fn deny_for_account_applies_to_all_principals_of_the_account() {
     let policy = bucket_statement("Deny", r#""Principal": {"AWS": "000000000000"}"#);
     let scenario = Scenario {
-        bucket: &policy,
+        resource_policy: &policy,
         identity: ALLOW_GET,
         has_acl_grant: true,
         ..Scenario::default()
@@ -334,10 +334,13 @@ fn deny_for_account_applies_to_all_principals_of_the_account() {
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_notprincipal.html>
 #[test]
 fn not_principal_denies_everyone_else() {
-    let is_allowed = |names: &str, principal: &Principal| {
-        let policy = bucket_statement("Deny", &format!(r#""NotPrincipal": {{"AWS": {names}}}"#));
+    let is_allowed = |not_principal_json: &str, principal: &Principal| {
+        let policy = bucket_statement(
+            "Deny",
+            &format!(r#""NotPrincipal": {{"AWS": {not_principal_json}}}"#),
+        );
         Scenario {
-            bucket: &policy,
+            resource_policy: &policy,
             identity: ALLOW_GET,
             ..Scenario::default()
         }
@@ -399,7 +402,7 @@ fn only_trust_policy_allows_assuming_a_role() {
         |identity_statements: &str, trust_statement_text: &str, requester: &Principal| {
             let scenario = Scenario {
                 identity: identity_statements,
-                bucket: trust_statement_text,
+                resource_policy: trust_statement_text,
                 is_owner: true,
                 has_acl_grant: true,
                 ..Scenario::default()
@@ -532,13 +535,13 @@ fn public_status_matches_s3() {
     );
 }
 
-/// From the same page: with `RestrictPublicBuckets`, the account's own users keep the access that a
-/// public policy grants, and a non-public policy stays in effect.
+/// From AWS's page on Block Public Access: with `RestrictPublicBuckets`, the account's own users
+/// keep the access that a public policy grants, and a non-public policy stays in effect.
 #[test]
 fn restricted_bucket_denies_anonymous_access() {
-    let public_statement = allow_statement(r#""*""#);
+    let public_statement = bucket_allow_statement(r#""*""#);
     let restricted_scenario = Scenario {
-        bucket: &public_statement,
+        resource_policy: &public_statement,
         restrict_public_buckets: true,
         ..Scenario::default()
     };
@@ -546,12 +549,12 @@ fn restricted_bucket_denies_anonymous_access() {
         restricted_scenario.can_get(&user("alice"))
             && !restricted_scenario.can_get(&Principal::anonymous())
     );
-    let network_statement = allow_statement(r#""*""#).replace(
+    let network_statement = bucket_allow_statement(r#""*""#).replace(
         "\"Resource\"",
         r#""Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}, "Resource""#,
     );
     let network_scenario = Scenario {
-        bucket: &network_statement,
+        resource_policy: &network_statement,
         ..restricted_scenario
     };
     let request_context = context(&[("aws:SourceIp", "10.1.2.3")]);

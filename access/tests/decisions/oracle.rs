@@ -85,7 +85,7 @@ impl TestRequest {
                 self.substitute_username(policy_value)
                     .is_some_and(|pattern| matches_glob(&pattern, value))
             }),
-            other => panic!("{other}"),
+            other => panic!("the reference evaluator does not support the operator {other}"),
         };
         match operator {
             "Null" => policy_values.contains(&if values.is_empty() { "true" } else { "false" }),
@@ -150,7 +150,7 @@ impl TestRequest {
             .unwrap_or(0)
     }
 
-    fn allows(&self, statements: &[Value]) -> bool {
+    fn is_allowed_by(&self, statements: &[Value]) -> bool {
         statements
             .iter()
             .any(|statement| statement["Effect"] == "Allow" && self.matches_statement(statement))
@@ -183,11 +183,11 @@ impl Policies {
             return true;
         }
         let limiting_policies = [&self.boundary, &self.session];
-        let within_limits = limiting_policies
+        let boundary_and_session_allow = limiting_policies
             .iter()
-            .all(|policy| policy.is_empty() || request.allows(policy));
+            .all(|policy| policy.is_empty() || request.is_allowed_by(policy));
         if kind == PrincipalKind::Root {
-            return within_limits && !request.is_denied_by(&self.session);
+            return boundary_and_session_allow && !request.is_denied_by(&self.session);
         }
         let all_policies = [&self.identity, &self.boundary, &self.session, &self.bucket];
         if all_policies
@@ -205,11 +205,15 @@ impl Policies {
             .filter(is_matching_allow)
             .map(|statement| request.match_strength(&statement["Principal"]))
             .max();
-        let bypasses_limits = self.session.is_empty() || kind == PrincipalKind::AssumedRole;
+        let bypasses_boundary_and_session =
+            self.session.is_empty() || kind == PrincipalKind::AssumedRole;
         match best_match_strength.unwrap_or(0) {
-            3 if bypasses_limits => true,
-            2 | 3 => within_limits,
-            _ => within_limits && (self.is_owner || request.allows(&self.identity)),
+            3 if bypasses_boundary_and_session => true,
+            2 | 3 => boundary_and_session_allow,
+            _ => {
+                boundary_and_session_allow
+                    && (self.is_owner || request.is_allowed_by(&self.identity))
+            }
         }
     }
 }
@@ -230,7 +234,7 @@ fn condition() -> impl Strategy<Value = Value> {
         "ForAllValues:StringLike",
         "ForAnyValue:StringEquals",
     ];
-    let with_operator = |operator: &'static str| {
+    let condition_for_operator = |operator: &'static str| {
         let (keys, values) = if operator.starts_with("For") {
             (&["aws:TagKeys"][..], &["a", "b", "a*"][..])
         } else {
@@ -244,7 +248,7 @@ fn condition() -> impl Strategy<Value = Value> {
     };
     let null_condition = select(&["true", "false"][..])
         .prop_map(|expected| json!({"Null": {"s3:prefix": expected}}));
-    prop_oneof![3 => Just(json!({})), 1 => null_condition, 3 => select(operators.to_vec()).prop_flat_map(with_operator)]
+    prop_oneof![3 => Just(json!({})), 1 => null_condition, 3 => select(operators.to_vec()).prop_flat_map(condition_for_operator)]
 }
 
 fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
@@ -278,11 +282,21 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         prop::bool::weighted(0.3),
     );
     (flags, actions, resources, principals, condition()).prop_map(
-        move |(flags, actions, resources, principal, condition)| {
+        move |(
+            (is_not_action, is_not_resource, is_deny),
+            actions,
+            resources,
+            principal,
+            condition,
+        )| {
             let mut statement =
-                json!({ "Effect": if flags.2 { "Deny" } else { "Allow" }, "Condition": condition });
-            statement[if flags.0 { "NotAction" } else { "Action" }] = actions;
-            statement[if flags.1 { "NotResource" } else { "Resource" }] = resources;
+                json!({ "Effect": if is_deny { "Deny" } else { "Allow" }, "Condition": condition });
+            statement[if is_not_action { "NotAction" } else { "Action" }] = actions;
+            statement[if is_not_resource {
+                "NotResource"
+            } else {
+                "Resource"
+            }] = resources;
             if has_principal {
                 statement["Principal"] = json!({ "AWS": principal });
             }
@@ -375,8 +389,8 @@ proptest! {
         let texts = [&policies.identity, &policies.boundary, &policies.session, &policies.bucket].map(|policy| join_statements(policy));
         let [identity, boundary, session, bucket] = &texts;
         let session: &[&str] = if session.is_empty() { &[] } else { &[session] };
-        let scene = Scenario { identity, boundary, session, bucket, is_owner: policies.is_owner, ..Scenario::default() };
-        let decision = scene.decide(&test_request.principal, test_request.action, test_request.resource, &test_request.context());
+        let scenario = Scenario { identity, boundary, session, resource_policy: bucket, is_owner: policies.is_owner, ..Scenario::default() };
+        let decision = scenario.decide(&test_request.principal, test_request.action, test_request.resource, &test_request.context());
         prop_assert_eq!(decision.is_allowed, policies.is_allowed(&test_request), "{}", decision);
     }
 
@@ -384,8 +398,8 @@ proptest! {
     fn wildcard_matching_agrees_with_reference(pattern in "[ab*?é]{0,12}", text in "[abé]{0,14}") {
         let condition = json!({ "StringLike": { "x:y": pattern } });
         let statement = json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition }).to_string();
-        let scene = Scenario { identity: &statement, ..Scenario::default() };
-        let decision = scene.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &context(&[("x:y", &text)]));
+        let scenario = Scenario { identity: &statement, ..Scenario::default() };
+        let decision = scenario.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &context(&[("x:y", &text)]));
         prop_assert_eq!(decision.is_allowed, matches_glob(&pattern, &text));
     }
 
@@ -396,8 +410,8 @@ proptest! {
         let mut statement = json!({ "Effect": "Allow", "Action": "*" });
         statement[if is_negated { "NotResource" } else { "Resource" }] = json!(patterns);
         let statement = statement.to_string();
-        let scene = Scenario { identity: &statement, ..Scenario::default() };
-        let decision = scene.decide(&user("alice"), "s3:GetObject", &resource, &Context::default());
+        let scenario = Scenario { identity: &statement, ..Scenario::default() };
+        let decision = scenario.decide(&user("alice"), "s3:GetObject", &resource, &Context::default());
         let is_any_match = patterns.iter().any(|pattern| matches_glob(&pattern.replace("${aws:username}", "alice"), &resource));
         prop_assert_eq!(decision.is_allowed, is_any_match != is_negated, "{} {}", statement, resource);
     }

@@ -55,7 +55,8 @@ pub struct Scenario<'a> {
     pub identity: &'a str,
     pub boundary: &'a str,
     pub session: &'a [&'a str],
-    pub bucket: &'a str,
+    /// The bucket policy, or a role's trust policy.
+    pub resource_policy: &'a str,
     pub is_owner: bool,
     pub has_acl_grant: bool,
     pub restrict_public_buckets: bool,
@@ -67,7 +68,7 @@ pub fn document(statements: &str) -> String {
 }
 
 fn parse_named_policy(name: &str, statements: &str) -> Option<Arc<NamedPolicy>> {
-    let parse = if name == "bucket" {
+    let parse = if name == "resource" {
         Policy::parse_resource
     } else {
         Policy::parse_identity
@@ -98,15 +99,15 @@ impl Scenario<'_> {
             .iter()
             .filter_map(|text| parse_named_policy("session", text))
             .collect();
-        let (boundary, bucket) = (
+        let (boundary, resource_policy) = (
             parse_named_policy("boundary", self.boundary),
-            parse_named_policy("bucket", self.bucket),
+            parse_named_policy("resource", self.resource_policy),
         );
         let applicable_policies = ApplicablePolicies {
             identity: &identity,
             boundary: boundary.as_deref(),
             session: &session,
-            resource: bucket.as_deref(),
+            resource: resource_policy.as_deref(),
             is_owner: self.is_owner,
             acl_grant: self.has_acl_grant.then_some("the ACL"),
             restrict_public_buckets: self.restrict_public_buckets,
