@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A key in [`Session::context`]. It is present if the issuing user's policies did not allow the
-/// name chosen for the federated user. Permissions that are granted to that name then do not apply
-/// to the session.
+/// A marker key in [`Session::context`]. It is present if the issuing user was not authorized to
+/// use the federated user name that it requested. The session then does not get the permissions
+/// that policies grant to that name.
 pub const UNAUTHORIZED_NAME_KEY: &str = "tenfour:UnauthorizedName";
 
 /// The contents of a session token. The cluster stores no record of a session.
@@ -12,9 +12,10 @@ pub const UNAUTHORIZED_NAME_KEY: &str = "tenfour:UnauthorizedName";
 pub struct Session {
     /// The temporary access key id, which starts with `ASIA`.
     pub access_key: String,
+    /// The user or role that the session acts as.
     pub of: SessionSubject,
-    /// Session policies as JSON. They further restrict the permissions of the session's user or
-    /// role.
+    /// Session policies as JSON. These policies further restrict the permissions of the session's
+    /// user or role.
     pub policies: Vec<String>,
     /// Condition keys that the session supplies, such as the claims of a web identity.
     pub context: Vec<(String, String)>,
@@ -27,7 +28,7 @@ pub struct Session {
 /// The identity that a session acts as.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SessionSubject {
-    /// A user's own session.
+    /// A session in which a user acts as itself, created with `GetSessionToken`.
     User {
         /// The access key that requested the session.
         access_key: String,

@@ -1,8 +1,8 @@
 //! The web console's static files, which the gateway serves under `/-/console/`.
 //!
 //! The entry point is [`asset`], which looks up an embedded file by its path. The directory `web`
-//! holds the sources, and `dist` holds the output of `tools/console`. `dist` is committed, so that
-//! building tenfour does not require Node.js.
+//! holds the sources, and `dist` holds the bundle that the script `tools/console` builds. `dist` is
+//! committed, so that building tenfour does not require Node.js.
 
 /// A static file of the console.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ const fn new_asset(bytes: &'static [u8], content_type: &'static str) -> Asset {
     }
 }
 
-static PAGE: Asset = new_asset(
+static INDEX_PAGE: Asset = new_asset(
     include_bytes!("../dist/index.html"),
     "text/html; charset=utf-8",
 );
@@ -33,7 +33,7 @@ static SCRIPT: Asset = new_asset(
     include_bytes!("../dist/console.js"),
     "text/javascript; charset=utf-8",
 );
-static STYLE: Asset = new_asset(
+static STYLESHEET: Asset = new_asset(
     include_bytes!("../dist/console.css"),
     "text/css; charset=utf-8",
 );
@@ -43,9 +43,9 @@ static ICON: Asset = new_asset(include_bytes!("../dist/icon.svg"), "image/svg+xm
 #[must_use]
 pub fn asset(path: &str) -> Option<&'static Asset> {
     match path {
-        "" | "index.html" => Some(&PAGE),
+        "" | "index.html" => Some(&INDEX_PAGE),
         "console.js" => Some(&SCRIPT),
-        "console.css" => Some(&STYLE),
+        "console.css" => Some(&STYLESHEET),
         "icon.svg" => Some(&ICON),
         _ => None,
     }

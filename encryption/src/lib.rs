@@ -17,8 +17,8 @@ pub use extent::{
 };
 pub use wrap::WrappingKey;
 
-/// Authentication failed: the data was not encrypted with this key at this position, or was
-/// modified.
+/// AES-GCM authentication failed: the ciphertext was modified, moved from another position, or
+/// encrypted with another key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("decryption failed: the data is damaged or was encrypted with another key")]
 pub struct DecryptError;

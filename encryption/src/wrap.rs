@@ -2,8 +2,9 @@
 //! the keyring, and the key that an SSE-C client sends with each request.
 //!
 //! Invariant: no AES-GCM key is used twice. Each wrap operation derives a fresh key from a random
-//! 192-bit salt, so one key can wrap any number of other keys. With only random 96-bit nonces, a
-//! key would be limited to 2³² wrap operations, which a busy cluster reaches within days.
+//! 192-bit salt, so one wrapping key can wrap any number of keys. If the wrapping key were used
+//! directly with random 96-bit nonces, it would be limited to 2³² wrap operations. A busy cluster
+//! reaches that number within days.
 
 use crate::data_key::KEY_BYTES;
 use crate::{DataKey, DecryptError};
@@ -35,14 +36,15 @@ impl WrappingKey {
 
     #[allow(clippy::expect_used)] // The lengths are constants.
     fn derive_key(&self, salt: &[u8]) -> LessSafeKey {
-        let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.bytes());
-        let key_material = secret
+        let pseudorandom_key = Salt::new(HKDF_SHA256, salt).extract(self.0.bytes());
+        let key_material = pseudorandom_key
             .expand(&[HKDF_INFO], &AES_256_GCM)
             .expect("the key length is within HKDF's output limit");
         LessSafeKey::new(UnboundKey::from(key_material))
     }
 
-    /// Encrypts a key. Unwrapping requires the same `context`.
+    /// Encrypts a key. `context` is authenticated as associated data, so unwrapping requires the
+    /// same `context`.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.
@@ -53,13 +55,13 @@ impl WrappingKey {
         let (ciphertext, tag) = ciphertext_and_tag.split_at_mut(KEY_BYTES);
         getrandom::fill(salt).expect("failed to get random bytes from the operating system");
         ciphertext.copy_from_slice(key.bytes());
-        let result = self.derive_key(salt).seal_in_place_separate_tag(
-            nonce(),
+        let tag_result = self.derive_key(salt).seal_in_place_separate_tag(
+            zero_nonce(),
             Aad::from(context),
             ciphertext,
         );
         tag.copy_from_slice(
-            result
+            tag_result
                 .expect("a key is within AES-GCM's length limit")
                 .as_ref(),
         );
@@ -74,7 +76,7 @@ impl WrappingKey {
         let mut buffer = Zeroizing::new(ciphertext.to_vec());
         let plaintext =
             self.derive_key(salt)
-                .open_in_place(nonce(), Aad::from(context), &mut buffer);
+                .open_in_place(zero_nonce(), Aad::from(context), &mut buffer);
         let plaintext = plaintext.map_err(|_| DecryptError)?;
         Ok(DataKey::new(
             <[u8; KEY_BYTES]>::try_from(&*plaintext).map_err(|_| DecryptError)?,
@@ -89,7 +91,7 @@ impl fmt::Debug for WrappingKey {
 }
 
 /// A fixed nonce is safe because each derived key is used only once.
-fn nonce() -> Nonce {
+fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 

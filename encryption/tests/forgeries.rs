@@ -1,5 +1,6 @@
-//! Tests that modified, moved, dropped or replayed packages are rejected. With the `planted-bugs`
-//! feature, also checks that each forgery is accepted when the corresponding bug is injected.
+//! Checks that decryption rejects packages (separately authenticated chunks of ciphertext) that
+//! were modified, moved, dropped or replayed. With the `planted-bugs` feature, also checks that
+//! each forgery is accepted when the corresponding bug is injected.
 
 use tenfour_encryption::{DataKey, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES};
 use tenfour_types::bugs::Bug;
@@ -25,15 +26,15 @@ enum Forgery {
     Truncated,
 }
 
-const FORGERIES: [(Forgery, Bug); 4] = [
+const FORGERIES_AND_ENABLING_BUGS: [(Forgery, Bug); 4] = [
     (Forgery::FlippedBit, Bug::AuthTagIgnored),
     (Forgery::ReplayedPackage, Bug::StripeNotAuthenticated),
     (Forgery::SwappedPackages, Bug::PackageNumberNotAuthenticated),
     (Forgery::Truncated, Bug::LastPackageFlagNotAuthenticated),
 ];
 
-/// Whether the extent still decrypts after the forgery.
-fn is_accepted(forgery: Option<Forgery>) -> bool {
+/// Encrypts an extent, applies the forgery (if any), and returns whether the extent still decrypts.
+fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
     let key = DataKey::random();
     let plaintext: Vec<u8> = (0..PACKAGE_COUNT * PACKAGE_PLAINTEXT_BYTES)
         .map(|index| (index / 1000) as u8)
@@ -65,9 +66,13 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
         offset: 0,
         bytes,
     });
-    let package_decrypts = |(number, package)| {
+    let package_decrypts = |(package_number, package)| {
         decryptor
-            .open(number, package, &mut vec![0; PACKAGE_PLAINTEXT_BYTES])
+            .open(
+                package_number,
+                package,
+                &mut vec![0; PACKAGE_PLAINTEXT_BYTES],
+            )
             .is_ok()
     };
     (0..)
@@ -78,18 +83,18 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
 /// All cases are in one test, because an injected bug affects the whole process.
 #[test]
 fn forgeries_are_rejected_unless_their_bug_is_planted() {
-    assert!(is_accepted(None));
-    for (forgery, _) in FORGERIES {
-        assert!(!is_accepted(Some(forgery)), "{forgery:?}");
+    assert!(decrypts_after_forgery(None));
+    for (forgery, _) in FORGERIES_AND_ENABLING_BUGS {
+        assert!(!decrypts_after_forgery(Some(forgery)), "{forgery:?}");
     }
     #[cfg(feature = "planted-bugs")]
-    for (_, bug) in FORGERIES {
+    for (_, bug) in FORGERIES_AND_ENABLING_BUGS {
         tenfour_types::bugs::plant(Some(bug));
-        assert!(is_accepted(None), "{bug:?}");
-        for (forgery, enabling_bug) in FORGERIES {
+        assert!(decrypts_after_forgery(None), "{bug:?}");
+        for (forgery, enabling_bug) in FORGERIES_AND_ENABLING_BUGS {
             let should_be_accepted = enabling_bug == bug || bug == Bug::AuthTagIgnored;
             assert_eq!(
-                is_accepted(Some(forgery)),
+                decrypts_after_forgery(Some(forgery)),
                 should_be_accepted,
                 "{forgery:?} with {bug:?}"
             );

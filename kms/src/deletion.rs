@@ -8,8 +8,8 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, sleep};
 
-/// How long to wait for cluster time to advance. Cluster time advances every 30 seconds while a
-/// majority of the nodes is up.
+/// How long to wait for cluster time to advance. While a key is pending deletion and a majority of
+/// the nodes is up, cluster time advances every 30 seconds.
 const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -17,8 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// Cluster time advances only while something depends on it, so its current value may be
 /// arbitrarily stale. This function therefore first marks the key as pending deletion, which makes
-/// cluster time advance. It waits for that, and only then starts the waiting period. If the call is
-/// interrupted before the period starts, the key stays disabled but is not deleted.
+/// cluster time advance. The waiting period starts only after cluster time has advanced. If the
+/// call is interrupted before the period starts, the key stays disabled but is not deleted.
 pub async fn delete_after(
     store: &dyn KeyringStore,
     key_id: &str,
@@ -97,8 +97,8 @@ mod tests {
     use std::sync::Arc;
     use tenfour_metadata_client::api::Config;
 
-    /// A store that returns the given cluster times one per call, and then keeps returning the last
-    /// one.
+    /// A store whose `cluster_time_s` returns the given times in order, and then repeats the last
+    /// time.
     struct MockClockStore(MemoryStore, Mutex<Vec<Option<u64>>>);
 
     #[async_trait]
@@ -133,7 +133,7 @@ mod tests {
     async fn waiting_period_starts_after_cluster_time_advances() {
         let (waiting_period, long_timeout) = (Duration::from_secs(100), Duration::from_secs(60));
         // The three cases: cluster time is stale, has never been set, or does not advance.
-        for (times, expected_delete_at_s, timeout) in [
+        for (cluster_times, expected_delete_at_s, timeout) in [
             (
                 vec![Some(1000), Some(1000), Some(90_000)],
                 Some(90_100),
@@ -146,7 +146,7 @@ mod tests {
             ),
             (vec![Some(1000)], None, Duration::ZERO),
         ] {
-            let store = MockClockStore(MemoryStore::default(), Mutex::new(times));
+            let store = MockClockStore(MemoryStore::default(), Mutex::new(cluster_times));
             let key_document = (
                 "key/a".to_owned(),
                 Some("{\"id\":\"a\",\"state\":\"enabled\"}".to_owned()),

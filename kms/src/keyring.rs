@@ -1,9 +1,8 @@
 //! The cluster's keyring. Each key is a JSON document that is stored with the IAM documents. Its
 //! key material is sealed (encrypted) with a master key.
 //!
-//! This module computes the changes to a given version of the documents, and [`super::store`]
-//! commits those changes. New fields may be added; in older documents they take their default
-//! values.
+//! This module only computes document changes; [`super::store`] commits them. Later releases may
+//! add fields to the documents. A field that an older document lacks takes its default value.
 
 use crate::KeyError;
 use crate::master::{MasterKey, MasterKeys};
@@ -21,11 +20,11 @@ pub const DEFAULT_KEY_ID: &str = "default";
 /// Placeholder deletion time of a key whose waiting period has not started yet.
 pub const DELETION_TIME_UNSET: u64 = u64::MAX;
 /// Maximum length of a key id.
-const ID_BYTES_MAX: usize = 128;
+const KEY_ID_BYTES_MAX: usize = 128;
 /// Maximum length of a description.
 const DESCRIPTION_CHARS_MAX: usize = 8192;
 /// Maximum number of versions per key: 50 years of monthly rotation.
-const VERSIONS_MAX: usize = 600;
+const VERSIONS_PER_KEY_MAX: usize = 600;
 /// Prefix of the keyring's document names.
 const DOCUMENT_PREFIX: &str = "key/";
 
@@ -37,8 +36,7 @@ pub enum KeyState {
     Enabled,
     /// Unusable until it is enabled again.
     Disabled,
-    /// Unusable, and will be deleted permanently unless the deletion is cancelled before
-    /// `delete_at_s`.
+    /// Unusable, and deleted permanently at `delete_at_s` unless the deletion is cancelled first.
     PendingDeletion,
 }
 
@@ -52,8 +50,8 @@ pub struct KeyringKey {
     /// Creation time, in Unix seconds.
     pub created_s: u64,
     pub state: KeyState,
-    /// Scheduled deletion time, in Unix seconds. The metadata service searches the documents for
-    /// this field's name, and keeps cluster time advancing while it finds the name.
+    /// Scheduled deletion time, in Unix seconds. The metadata service keeps cluster time advancing
+    /// as long as any key document contains this field's name, so it must be omitted when unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
     /// If set, using the key with SSE-KMS requires a policy that allows it.
@@ -67,7 +65,7 @@ pub struct KeyringKey {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyVersion {
-    /// Random, so that a deleted and recreated key has different version ids.
+    /// A random id, so that a key that is deleted and recreated does not reuse its old version ids.
     pub id: u32,
     /// Creation time, in Unix seconds.
     pub created_s: u64,
@@ -77,7 +75,7 @@ pub struct KeyVersion {
     pub sealed: String,
 }
 
-/// All keys in one version of the configuration.
+/// All keys in one version of the cluster configuration.
 #[derive(Debug, Default)]
 pub struct Keyring {
     keys: BTreeMap<String, KeyringKey>,
@@ -85,12 +83,12 @@ pub struct Keyring {
     unparsable_ids: BTreeSet<String>,
 }
 
-/// Document changes by name. `None` deletes the document.
+/// Pairs of document name and new JSON text. `None` deletes the document.
 pub type DocumentChanges = Vec<(String, Option<String>)>;
 
 impl Keyring {
-    /// Returns the keyring stored in `config`. It is parsed once per configuration version, and
-    /// cached.
+    /// Returns the keyring stored in `config`. The keyring is parsed once per configuration
+    /// version, and cached.
     pub fn from_config(config: &Config) -> Arc<Self> {
         config
             .memo
@@ -136,8 +134,9 @@ impl Keyring {
 
     pub fn find(&self, id: &str) -> Result<&KeyringKey, KeyError> {
         if self.unparsable_ids.contains(id) {
-            let reason =
-                format!("this version of tenfour cannot parse the document of the key {id}");
+            let reason = format!(
+                "this version of tenfour cannot parse the stored record of the encryption key {id}"
+            );
             return Err(KeyError::Unavailable(reason));
         }
         self.keys
@@ -166,9 +165,9 @@ impl Keyring {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// Returns the master key to seal new key material with: the one that sealed the newest
-    /// existing version. Some gateways may still lack a newly added master key, so that key is not
-    /// used until the keyring is resealed.
+    /// Returns the master key for sealing new key material. This is the master key that sealed the
+    /// newest existing key version. A newly added master key is not used until the keyring is
+    /// resealed, because some gateways may not have it yet.
     fn master_key_for_sealing<'a>(
         &self,
         master_keys: &'a MasterKeys,
@@ -190,9 +189,9 @@ impl Keyring {
         description: &str,
         now_s: u64,
     ) -> Result<DocumentChanges, KeyError> {
-        if !is_valid_id(id) {
+        if !is_valid_key_id(id) {
             let reason = format!(
-                "invalid key id {id:?}: must be 1 to {ID_BYTES_MAX} letters, digits, `-`, `_` or \
+                "invalid key id {id:?}: must be 1 to {KEY_ID_BYTES_MAX} letters, digits, `-`, `_` or \
                  `.`"
             );
             return Err(KeyError::Rejected(reason));
@@ -231,6 +230,7 @@ impl Keyring {
         new_master_key: &MasterKey,
     ) -> Result<DocumentChanges, KeyError> {
         if let Some(id) = self.unparsable_ids().next() {
+            // `find` always fails for an unparsable key, so this returns its error.
             return self.find(id).map(|_| Vec::new());
         }
         let mut changes = Vec::new();
@@ -252,7 +252,7 @@ impl Keyring {
         Ok(changes)
     }
 
-    /// Returns the change that stores an updated key.
+    /// Returns the document changes that store an updated key.
     pub fn put_changes(&self, key: &KeyringKey) -> DocumentChanges {
         vec![key.to_document()]
     }
@@ -277,7 +277,7 @@ impl KeyringKey {
     pub fn set_description(&mut self, description: &str) -> Result<(), KeyError> {
         if description.chars().count() > DESCRIPTION_CHARS_MAX {
             let reason =
-                format!("the description must be at most {DESCRIPTION_CHARS_MAX} characters");
+                format!("the key description must be at most {DESCRIPTION_CHARS_MAX} characters");
             return Err(KeyError::Rejected(reason));
         }
         self.description = description.to_owned();
@@ -347,15 +347,15 @@ impl KeyringKey {
     }
 
     fn add_version(&mut self, master_key: &MasterKey, now_s: u64) -> Result<(), KeyError> {
-        if self.versions.len() >= VERSIONS_MAX {
+        if self.versions.len() >= VERSIONS_PER_KEY_MAX {
             return Err(KeyError::Rejected(format!(
-                "the key {} has reached the limit of {VERSIONS_MAX} versions; create a new key",
+                "the key {} has reached the limit of {VERSIONS_PER_KEY_MAX} versions; create a new key",
                 self.id
             )));
         }
-        let is_taken = |id: &u32| self.versions.iter().any(|version| version.id == *id);
+        let is_version_id_taken = |id: &u32| self.versions.iter().any(|version| version.id == *id);
         let version_id = std::iter::repeat_with(rand::random)
-            .find(|id| !is_taken(id))
+            .find(|id| !is_version_id_taken(id))
             .unwrap_or_default();
         let mut version = KeyVersion {
             id: version_id,
@@ -441,7 +441,7 @@ fn document_name(id: &str) -> String {
     format!("{DOCUMENT_PREFIX}{id}")
 }
 
-fn is_valid_id(id: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed)
+fn is_valid_key_id(id: &str) -> bool {
+    let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=KEY_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed_byte)
 }

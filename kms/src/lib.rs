@@ -31,16 +31,17 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 
-/// First byte of a data key wrapped by the keyring. The key version id follows.
-const KEYRING_TAG: u8 = 1;
-/// First byte of a data key wrapped through a key service.
-const SERVICE_TAG: u8 = 2;
+/// First byte of a stored data key that was wrapped with a keyring key. The id of the key version
+/// follows this byte.
+const KEYRING_WRAPPED_TAG: u8 = 1;
+/// First byte of a stored data key that was wrapped through an external key service.
+const SERVICE_WRAPPED_TAG: u8 = 2;
 
 /// A gateway's master keys and key services.
 #[derive(Clone, Debug)]
 pub struct KeysConfig {
-    /// The keys that seal the keyring. Empty by default, in which case keyring keys can be neither
-    /// used nor created.
+    /// The keys that seal the keyring. Empty by default. Without a master key, the gateway can
+    /// neither use nor create keyring keys.
     pub master_keys: MasterKeys,
     /// External key services. None by default.
     pub services: Vec<ServiceConfig>,
@@ -107,7 +108,7 @@ pub enum KeyError {
     /// The key service does not allow the gateway to use the key.
     #[error("the key service denied access to the key: {0}")]
     Denied(String),
-    /// The key's store or service is unreachable, or returned an invalid response.
+    /// The metadata service or the key service is unreachable, or returned an invalid response.
     #[error("the key is temporarily unavailable: {0}")]
     Unavailable(String),
     #[error("the object was encrypted with a different key")]
@@ -117,7 +118,8 @@ pub enum KeyError {
          request"
     )]
     CustomerKeyNeeded,
-    /// A wrapped key failed authentication when it was unwrapped with the expected key.
+    /// A stored key is malformed, or failed authentication although the correct wrapping key was
+    /// used.
     #[error("the object's data key cannot be decrypted: the stored key is damaged")]
     Damaged,
     /// The requested key operation is invalid.
@@ -125,7 +127,8 @@ pub enum KeyError {
     Rejected(String),
 }
 
-/// Wraps and unwraps data keys. The default has no master key, so it supports only SSE-C.
+/// Wraps and unwraps data keys. `KeyManager::default()` has no master key, so it supports only
+/// SSE-C.
 pub struct KeyManager {
     master_keys: MasterKeys,
     services: Services,
@@ -173,8 +176,8 @@ impl KeyManager {
         })
     }
 
-    /// Returns the ARN of the keyring key that wraps an object's data key, but only if that keyring
-    /// key is restricted. A restricted key may be used only if a policy allows it.
+    /// If an object's data key is wrapped with a restricted keyring key, returns the ARN of that
+    /// keyring key. A restricted key may be used only if a policy allows it.
     pub fn restricted_key_arn(&self, config: &Config, encryption: &Encryption) -> Option<String> {
         let Encryption {
             kind,
@@ -182,7 +185,7 @@ impl KeyManager {
             key_id,
             ..
         } = encryption;
-        if *kind != EncryptionKind::Kms || data_key.first() != Some(&KEYRING_TAG) {
+        if *kind != EncryptionKind::Kms || data_key.first() != Some(&KEYRING_WRAPPED_TAG) {
             return None;
         }
         let keyring = self.cached_keyring(config);
@@ -201,8 +204,9 @@ impl KeyManager {
         )
     }
 
-    /// Fails if the object's keyring key is unusable, as [`KeyManager::unwrap_data_key`] would.
-    /// This check unwraps nothing, so it needs no master key or key service.
+    /// Fails if the object's keyring key is missing, disabled or pending deletion, with the same
+    /// error as [`KeyManager::unwrap_data_key`]. This check unwraps nothing, so it needs no master
+    /// key or key service.
     pub async fn check_key_usable(
         &self,
         config: &Config,
@@ -231,13 +235,14 @@ impl KeyManager {
             key_id,
             ..
         } = encryption;
-        if *kind != EncryptionKind::Customer && data_key.first() == Some(&KEYRING_TAG) {
+        if *kind != EncryptionKind::Customer && data_key.first() == Some(&KEYRING_WRAPPED_TAG) {
             self.cached_keyring(config).find_enabled(key_id)?;
         }
         Ok(())
     }
 
-    /// Generates a data key, and returns it with the wrapped form that is stored with the object.
+    /// Generates a data key. Returns the plaintext key, and the `Encryption` record to store with
+    /// the object, which contains the wrapped key.
     pub async fn generate_data_key(
         &self,
         config: &Config,
@@ -252,7 +257,7 @@ impl KeyManager {
             EncryptionRequest::Kms {
                 key_id,
                 context,
-                is_bucket_key_enabled: bucket_key,
+                is_bucket_key_enabled,
             } => {
                 let (key_id, context) = (key_id.as_deref(), context.as_deref());
                 self.wrap_data_key(
@@ -261,7 +266,7 @@ impl KeyManager {
                     EncryptionKind::Kms,
                     key_id,
                     context,
-                    *bucket_key,
+                    *is_bucket_key_enabled,
                 )
                 .await?
             }
@@ -306,7 +311,7 @@ impl KeyManager {
                 .map_err(|_| KeyError::WrongCustomerKey);
         }
         match data_key.split_first().ok_or(KeyError::Damaged)? {
-            (&KEYRING_TAG, payload) => {
+            (&KEYRING_WRAPPED_TAG, payload) => {
                 let (version_id, wrapped_key) =
                     payload.split_first_chunk().ok_or(KeyError::Damaged)?;
                 let wrapping_key = self
@@ -316,7 +321,7 @@ impl KeyManager {
                     .unwrap(wrapped_key, &aad)
                     .map_err(|_| KeyError::Damaged)
             }
-            (&SERVICE_TAG, wrapped_key) => {
+            (&SERVICE_WRAPPED_TAG, wrapped_key) => {
                 let listed_key = self.services.find(key_id, key_id_from_name(key_id));
                 let service_key = listed_key
                     .or_else(|| {
@@ -356,7 +361,7 @@ impl KeyManager {
                 let wrapped_key = service_key
                     .wrap(data_key, &aad, context, uses_bucket_key)
                     .await?;
-                [&[SERVICE_TAG][..], &wrapped_key].concat()
+                [&[SERVICE_WRAPPED_TAG][..], &wrapped_key].concat()
             }
             None => {
                 self.wrap_with_keyring(config, wrapping_key_id, data_key, &aad)
@@ -376,8 +381,8 @@ impl KeyManager {
 
     /// Resolves a key name to the key's id and, for an external key, its key service.
     ///
-    /// Uses the cached keyring to avoid a metadata query per write. That is safe because the
-    /// creation of a key is acknowledged only after the key has reached all gateways.
+    /// Uses the cached keyring to avoid a metadata query per write. The cache is recent enough,
+    /// because creating a key succeeds only after all gateways have received the key.
     fn resolve_key<'a>(
         &'a self,
         config: &Config,
@@ -418,7 +423,7 @@ impl KeyManager {
             .find_enabled(key_id)?
             .unseal_newest(&self.master_keys)?;
         Ok([
-            &[KEYRING_TAG][..],
+            &[KEYRING_WRAPPED_TAG][..],
             &version_id.to_be_bytes(),
             &wrapping_key.wrap(data_key, associated_data),
         ]
@@ -445,7 +450,8 @@ impl KeyManager {
             .unseal_version(version_id, &self.master_keys)
     }
 
-    /// Returns the keyring of `config` or of the store's cache, whichever is newer.
+    /// Returns the keyring from either `config` or the store's cached configuration, whichever is
+    /// newer.
     fn cached_keyring(&self, config: &Config) -> Arc<Keyring> {
         let cached_config = self.store.cached_config();
         Keyring::from_config(if cached_config.version > config.version {
@@ -455,7 +461,8 @@ impl KeyManager {
         })
     }
 
-    /// Returns a keyring that contains this key: the cached one if possible, otherwise the latest.
+    /// Returns the cached keyring if it contains `key_id`. Otherwise fetches the latest keyring,
+    /// and fails if that one lacks the key too.
     async fn keyring_containing(
         &self,
         config: &Config,

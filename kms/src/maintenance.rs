@@ -17,7 +17,7 @@ enum MasterKeyState {
     Missing {
         key_count: usize,
     },
-    /// Master keys are configured, but they do not include `missing_name`, which the keyring needs.
+    /// Master keys are configured, but the keyring needs another one, whose name is `missing_name`.
     Wrong {
         missing_name: String,
     },
@@ -82,7 +82,7 @@ impl KeyManager {
         .map(|(name, is_set)| (name.to_owned(), is_set.into()))
     }
 
-    /// Permanently removes keys whose deletion time has passed. Any gateway may do this.
+    /// Permanently removes keys whose deletion time has passed. Every gateway runs this removal.
     pub(super) async fn remove_overdue_keys(&self) {
         match self.try_remove_overdue_keys().await {
             Ok(false) => {}
@@ -102,18 +102,19 @@ impl KeyManager {
     }
 
     /// Removes the overdue keys, and returns whether there were any. Deletion is irreversible, so
-    /// this uses cluster time rather than the local clock, which may be wrong.
+    /// the deadline is compared with cluster time, not with the local clock, which may be wrong.
     async fn try_remove_overdue_keys(&self) -> Result<bool, KeyError> {
-        let overdue_removals = |now_s| {
+        let removals_due_at = |now_s| {
             Keyring::from_config(&self.store.cached_config()).changes_to_remove_overdue_keys(now_s)
         };
-        if overdue_removals(u64::MAX).is_empty() {
+        // Skip the query for cluster time if no deletion is scheduled.
+        if removals_due_at(u64::MAX).is_empty() {
             return Ok(false);
         }
         let Some(now_s) = self.store.cluster_time_s().await? else {
             return Ok(false);
         };
-        if overdue_removals(now_s).is_empty() {
+        if removals_due_at(now_s).is_empty() {
             return Ok(false);
         }
         store::update_keyring(&*self.store, |keyring| {

@@ -7,13 +7,13 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Maximum number of master keys. Rotation needs two; the rest are for keyrings that were restored
-/// from a backup and sealed with older master keys.
+/// Maximum number of master keys. Rotation needs two. The others allow a gateway to read keyrings
+/// from old backups, which are sealed with earlier master keys.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_DERIVATION_CONTEXT: &str = "tenfour 2026 names of master keys v1";
-/// Length of the hash prefix that names a master key. It is long enough to avoid collisions within
-/// a cluster, and too short to help an attacker guess the key.
-const NAME_BYTES: usize = 6;
+/// Length of the hash prefix that names a master key. The prefix is long enough to avoid collisions
+/// within a cluster, and too short to help an attacker guess the key.
+const NAME_HASH_BYTES: usize = 6;
 
 /// Why master keys could not be parsed. The error never includes the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -45,10 +45,12 @@ impl MasterKeys {
     pub fn parse(text: &str) -> Result<Self, MasterKeyError> {
         let is_separator = |ch: char| ch.is_whitespace() || ch == ',' || ch == '\u{feff}';
         let mut keys = Vec::new();
-        for (position, word) in (1..).zip(text.split(is_separator).filter(|word| !word.is_empty()))
-        {
+        for (position, key_hex) in (1..).zip(
+            text.split(is_separator)
+                .filter(|key_hex| !key_hex.is_empty()),
+        ) {
             let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-            hex::decode_to_slice(word, &mut *bytes)
+            hex::decode_to_slice(key_hex, &mut *bytes)
                 .map_err(|_| MasterKeyError::InvalidKey(position))?;
             keys.push(MasterKey::new(&DataKey::new(*bytes)));
         }
@@ -80,7 +82,7 @@ impl MasterKey {
     fn new(key: &DataKey) -> Self {
         let digest = blake3::derive_key(NAME_DERIVATION_CONTEXT, key.bytes());
         Self {
-            name: hex::encode(&digest[..NAME_BYTES]),
+            name: hex::encode(&digest[..NAME_HASH_BYTES]),
             key: WrappingKey::from_data_key(key.clone()),
         }
     }
@@ -131,16 +133,16 @@ mod tests {
 
     #[test]
     fn invalid_key_is_reported_by_position() {
-        let parse = |text: &str| MasterKeys::parse(text).unwrap_err();
-        assert_eq!(parse(" \n"), MasterKeyError::Empty);
+        let parse_error = |text: &str| MasterKeys::parse(text).unwrap_err();
+        assert_eq!(parse_error(" \n"), MasterKeyError::Empty);
         assert_eq!(
-            parse(&format!("{}\n{}", "00".repeat(32), "00".repeat(31))),
+            parse_error(&format!("{}\n{}", "00".repeat(32), "00".repeat(31))),
             MasterKeyError::InvalidKey(2)
         );
         assert_eq!(
-            parse(&format!("{}\n", "00".repeat(32)).repeat(17)),
+            parse_error(&format!("{}\n", "00".repeat(32)).repeat(17)),
             MasterKeyError::TooMany
         );
-        assert!(!parse("secret").to_string().contains("secret"));
+        assert!(!parse_error("secret").to_string().contains("secret"));
     }
 }

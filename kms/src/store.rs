@@ -13,8 +13,8 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_types::ConfigVersion;
 
-/// Maximum number of attempts to commit a change that conflicts with concurrent changes.
-const ATTEMPTS_MAX: usize = 10;
+/// Maximum number of commit attempts when other writers keep changing the documents.
+const COMMIT_ATTEMPTS_MAX: usize = 10;
 
 /// Stores the keyring's documents.
 #[async_trait]
@@ -39,12 +39,12 @@ pub trait KeyringStore: Send + Sync {
 }
 
 /// Calls `compute_changes` on the latest keyring and commits the result, retrying on conflicts.
-/// Commits nothing if there are no changes. Returns the latest configuration.
+/// Commits nothing if there are no changes. Returns the latest cluster configuration.
 pub async fn update_keyring(
     store: &dyn KeyringStore,
     compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
 ) -> Result<Arc<Config>, KeyError> {
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..COMMIT_ATTEMPTS_MAX {
         let config = store.latest_config().await?;
         let changes = compute_changes(&Keyring::from_config(&config))?;
         if changes.is_empty()

@@ -6,10 +6,11 @@ use crate::store::update_keyring;
 use crate::*;
 use async_trait::async_trait;
 
-const OLD_MASTER: &str = "0101010101010101010101010101010101010101010101010101010101010101";
-const NEW_MASTER: &str = "0202020202020202020202020202020202020202020202020202020202020202";
+const OLD_MASTER_KEY: &str = "0101010101010101010101010101010101010101010101010101010101010101";
+const NEW_MASTER_KEY: &str = "0202020202020202020202020202020202020202020202020202020202020202";
 
-/// Creates key managers that share one keyring, each with the given master keys.
+/// Creates one key manager per entry of `master_key_texts`, with that entry's master keys. The
+/// managers share one keyring.
 fn key_managers<const N: usize>(master_key_texts: [&str; N]) -> [KeyManager; N] {
     let store = Arc::<MemoryStore>::default();
     let new_manager = |master_key_text: &str| {
@@ -74,7 +75,7 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
         second_gateway,
         keyless_gateway,
         wrong_key_gateway,
-    ] = key_managers([OLD_MASTER, OLD_MASTER, "", NEW_MASTER]);
+    ] = key_managers([OLD_MASTER_KEY, OLD_MASTER_KEY, "", NEW_MASTER_KEY]);
     assert_eq!(
         keyless_gateway
             .generate(&EncryptionRequest::S3)
@@ -131,7 +132,7 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
 
 #[tokio::test]
 async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
-    let [key_manager] = key_managers([OLD_MASTER]);
+    let [key_manager] = key_managers([OLD_MASTER_KEY]);
     let error = key_manager
         .generate(&kms_request(Some("orders"), None))
         .await
@@ -183,7 +184,7 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
 
 #[tokio::test]
 async fn old_data_keys_unwrap_after_rotation() {
-    let [key_manager] = key_managers([OLD_MASTER]);
+    let [key_manager] = key_managers([OLD_MASTER_KEY]);
     let (key, old_encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     update_keyring(&*key_manager.store, |keyring| {
         keyring.rotate(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
@@ -204,7 +205,7 @@ async fn old_data_keys_unwrap_after_rotation() {
 
 #[tokio::test]
 async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
-    let [key_manager] = key_managers([OLD_MASTER]);
+    let [key_manager] = key_managers([OLD_MASTER_KEY]);
     let (key, encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     let disabled_error = KeyError::Disabled(DEFAULT_KEY_ID.to_owned());
     for (state, delete_at_s) in [
@@ -263,7 +264,8 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
     );
 }
 
-/// Wraps a store, but returns a stale cached configuration and a fixed (or unknown) cluster time.
+/// A store that delegates to `inner`, but returns a stale cached configuration and a fixed (or
+/// unknown) cluster time.
 struct StaleStore {
     inner: Arc<dyn KeyringStore>,
     stale_config: Arc<Config>,
@@ -295,12 +297,14 @@ impl KeyringStore for StaleStore {
 
 #[tokio::test]
 async fn key_deletion_uses_only_cluster_time() {
-    let [key_manager] = key_managers([OLD_MASTER]);
+    let [key_manager] = key_managers([OLD_MASTER_KEY]);
     key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     key_manager
         .set_key_state(DEFAULT_KEY_ID, KeyState::PendingDeletion, Some(1000))
         .await;
-    for (cluster_time_s, should_survive) in [(None, true), (Some(999), true), (Some(1000), false)] {
+    for (cluster_time_s, should_key_remain) in
+        [(None, true), (Some(999), true), (Some(1000), false)]
+    {
         let store = Arc::new(StaleStore {
             inner: key_manager.store.clone(),
             stale_config: key_manager.store.cached_config(),
@@ -314,7 +318,7 @@ async fn key_deletion_uses_only_cluster_time() {
         .await;
         assert_eq!(
             key_manager.keyring().await.find(DEFAULT_KEY_ID).is_ok(),
-            should_survive,
+            should_key_remain,
             "{cluster_time_s:?}"
         );
     }
@@ -322,7 +326,7 @@ async fn key_deletion_uses_only_cluster_time() {
 
 #[tokio::test]
 async fn key_material_newer_than_cache_is_fetched() {
-    let [key_manager] = key_managers([OLD_MASTER]);
+    let [key_manager] = key_managers([OLD_MASTER_KEY]);
     key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     let stale_config = key_manager.store.cached_config();
     update_keyring(&*key_manager.store, |keyring| {
@@ -372,9 +376,9 @@ async fn key_material_newer_than_cache_is_fetched() {
 
 #[tokio::test]
 async fn master_key_can_be_rotated_with_rolling_restart() {
-    let both_master_keys = format!("{OLD_MASTER}\n{NEW_MASTER}");
+    let both_master_keys = format!("{OLD_MASTER_KEY}\n{NEW_MASTER_KEY}");
     let [old_gateway, dual_key_gateway, new_gateway] =
-        key_managers([OLD_MASTER, &both_master_keys, NEW_MASTER]);
+        key_managers([OLD_MASTER_KEY, &both_master_keys, NEW_MASTER_KEY]);
     let (_, first_encryption) = old_gateway.generate(&EncryptionRequest::S3).await.unwrap();
     // A gateway that has both master keys still seals with the old one, which all gateways have.
     update_keyring(&*dual_key_gateway.store, |keyring| {
@@ -450,7 +454,7 @@ async fn customer_key_needs_no_master_key() {
 
 #[tokio::test]
 async fn unparsable_key_documents_are_preserved() {
-    let [key_manager] = key_managers([OLD_MASTER]);
+    let [key_manager] = key_managers([OLD_MASTER_KEY]);
     let newer_format_document = (
         "key/default".to_owned(),
         Some("[\"of a newer version\"]".to_owned()),

@@ -20,7 +20,7 @@ pub enum TlsClientError {
 }
 
 /// Builds a TLS configuration that trusts only the certificates in `ca_file`, or the system's
-/// certificates if `ca_file` is `None`. Blocks while it reads the certificates.
+/// certificates if `ca_file` is `None`. Blocks the calling thread while reading the certificates.
 pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
     static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();

@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum number of cached session identities. The cache is cleared when it is full.
-const SESSIONS_MAX: usize = 10_000;
+const CACHED_SESSIONS_MAX: usize = 10_000;
 /// Used in place of a policy that cannot be parsed. It denies everything, because the unparsable
 /// policy may contain deny statements.
 const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
 /// A policy that neither allows nor denies anything.
-const EMPTY_POLICY: &str =
+const NO_OP_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","NotAction":"*","Resource":"*"}}"#;
 
 /// A requester's principal and policies, as needed for authorization.
@@ -30,8 +30,9 @@ pub struct Identity {
     pub boundary: Option<Arc<NamedPolicy>>,
     /// The session policies.
     pub session_policies: Vec<Arc<NamedPolicy>>,
-    /// The access key that is recorded as the owner of this identity's buckets. `None` for IAM
-    /// users, whose buckets belong to root (the equivalent of the AWS account).
+    /// The access key that is recorded as the owner of this identity's buckets. `None` for roles
+    /// and for users created through IAM, whose buckets belong to root (the equivalent of the AWS
+    /// account).
     pub owner: Option<String>,
 }
 
@@ -91,7 +92,7 @@ impl SessionCache {
         }
         let identity = Arc::new(build_identity()?);
         let mut cache = lock_cache();
-        if cache.len() >= SESSIONS_MAX {
+        if cache.len() >= CACHED_SESSIONS_MAX {
             cache.clear();
         }
         cache.insert(
@@ -102,7 +103,7 @@ impl SessionCache {
     }
 }
 
-/// Parses an identity policy. An unparsable one is replaced by a policy that denies everything.
+/// Parses an identity policy. If parsing fails, returns a policy that denies everything.
 fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
     let policy = Policy::parse_identity(text)
         .or_else(|_| Policy::parse_identity(DENY_ALL_POLICY))
@@ -174,8 +175,8 @@ impl Directory {
         Some(&entity.tags)
     }
 
-    /// Returns the identity of a session, or `None` if its user, its role or one of its policies no
-    /// longer exists.
+    /// Returns the identity of a session, or `None` if the session's user or role, or a policy
+    /// attached to either, no longer exists.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
         let subject_identity = match &session.of {
             SessionSubject::User { access_key, .. } => {
@@ -195,7 +196,7 @@ impl Directory {
         if session_policies.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
             session_policies.push(compile_identity_policy(
                 "the session, which has no policy,".to_owned(),
-                EMPTY_POLICY,
+                NO_OP_POLICY,
             )?);
         }
         Some(Identity {
@@ -204,8 +205,8 @@ impl Directory {
         })
     }
 
-    /// Returns the identity of a federated user. It inherits the policies and buckets of its
-    /// issuer, the user who requested the token.
+    /// Returns the identity of a federated user. The federated user inherits the policies and
+    /// buckets of its issuer (the user who requested the token).
     fn federated_identity(&self, access_key: &str, name: &str) -> Option<Identity> {
         let issuer = (*self.identity_for_key(access_key)?).clone();
         let principal = Principal {
@@ -278,7 +279,7 @@ impl Directory {
     /// cannot be resolved.
     #[expect(
         clippy::option_option,
-        reason = "distinguishes no boundary from an unparsable one"
+        reason = "distinguishes an absent boundary from one that cannot be resolved"
     )]
     fn compile_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
         match arn {

@@ -15,7 +15,7 @@ struct MockStore {
     /// Display name and enabled flag, by access key.
     keys: BTreeMap<String, (String, bool)>,
     documents: BTreeMap<String, String>,
-    created_count: u32,
+    last_creation_id: u32,
 }
 
 impl MockStore {
@@ -43,29 +43,33 @@ impl MockStore {
     }
 
     fn next_creation_info(&mut self) -> CreationInfo {
-        self.created_count += 1;
+        self.last_creation_id += 1;
         CreationInfo {
             now_s: 7,
-            id: format!("{:017}", self.created_count),
+            id: format!("{:017}", self.last_creation_id),
         }
     }
 
     fn apply(&mut self, changes: Changes) {
-        for (name, text) in changes.documents {
+        for (document_name, text) in changes.documents {
             match text {
-                Some(text) => drop(self.documents.insert(name, text)),
-                None => drop(self.documents.remove(&name)),
+                Some(text) => drop(self.documents.insert(document_name, text)),
+                None => drop(self.documents.remove(&document_name)),
             }
         }
         for (key, change) in changes.keys {
             match change {
-                KeyChange::Create(name) => drop(self.keys.insert(key, (name, true))),
+                KeyChange::Create(display_name) => {
+                    drop(self.keys.insert(key, (display_name, true)))
+                }
                 KeyChange::Remove => drop(self.keys.remove(&key)),
                 KeyChange::Retire => self.keys.get_mut(&key).unwrap().1 = false,
                 KeyChange::SetEnabled(is_enabled) => {
                     self.keys.get_mut(&key).unwrap().1 = is_enabled;
                 }
-                KeyChange::Rename(name) => self.keys.get_mut(&key).unwrap().0 = name,
+                KeyChange::Rename(display_name) => {
+                    self.keys.get_mut(&key).unwrap().0 = display_name
+                }
             }
         }
     }
@@ -118,7 +122,7 @@ fn may_read(identity: &Identity) -> bool {
 }
 
 #[test]
-fn implicit_user_is_named_after_display_name_if_that_is_unique() {
+fn implicit_user_takes_its_display_name_only_if_valid_and_unique() {
     let store = MockStore::with_keys(&[
         ("root", "root"),
         ("A", "ann"),
@@ -145,7 +149,7 @@ fn implicit_user_is_named_after_display_name_if_that_is_unique() {
 }
 
 #[test]
-fn user_with_document_keeps_its_name_on_collision() {
+fn persisted_user_keeps_its_name_when_a_new_key_has_the_same_display_name() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("A", "ann")]);
     store.commit(|directory| directory.persist_user("ann"));
     store.keys.insert("B".to_owned(), ("ann".to_owned(), true));
@@ -223,7 +227,7 @@ fn unparsable_policy_denies_access() {
     store.documents.insert("user/ann".into(), "{".into());
     assert!(
         store.directory().identity_for_key("A").is_none(),
-        "the key of an unparsable user must not be assigned to an implicit user"
+        "an access key whose user document is unparsable must not resolve to an implicit user"
     );
     assert!(store.directory().identity_for_key("B").is_some());
     store.documents.insert(
@@ -248,25 +252,29 @@ fn permissions_boundary_limits_access_and_its_policy_cannot_be_deleted() {
             .create_policy(spec, None, DENY_POLICY, &creation)?
             .0)
     });
-    let arn = "arn:aws:iam::000000000000:policy/x/deny";
+    let deny_policy_arn = "arn:aws:iam::000000000000:policy/x/deny";
     let read_only_arn = "arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess";
     store.commit(|directory| directory.attach_policy(PolicyHolder::User("ann"), read_only_arn));
     assert!(store.may_read("A"));
-    store.commit(|directory| directory.set_user_boundary("ann", Some(arn)));
+    store.commit(|directory| directory.set_user_boundary("ann", Some(deny_policy_arn)));
     assert!(!store.may_read("A"));
     assert_eq!(
-        store.directory().delete_policy(arn).unwrap_err().code(),
+        store
+            .directory()
+            .delete_policy(deny_policy_arn)
+            .unwrap_err()
+            .code(),
         "DeleteConflict"
     );
     store.commit(|directory| {
         Ok(directory
-            .add_policy_version(arn, READ_POLICY, true, &creation)?
+            .add_policy_version(deny_policy_arn, READ_POLICY, true, &creation)?
             .0)
     });
     assert!(store.may_read("A"));
     store.commit(|directory| directory.set_user_boundary("ann", None));
-    store.commit(|directory| directory.delete_policy_version(arn, 1));
-    store.commit(|directory| directory.delete_policy(arn));
+    store.commit(|directory| directory.delete_policy_version(deny_policy_arn, 1));
+    store.commit(|directory| directory.delete_policy(deny_policy_arn));
     assert_eq!(
         store
             .directory()
@@ -353,7 +361,7 @@ fn deleting_role_ends_its_sessions() {
     };
     create_role(&mut store);
     let role_id = store.directory().role("job").unwrap().entity.id.clone();
-    let session = |policies: &[&str]| Session {
+    let role_session = |policies: &[&str]| Session {
         access_key: "ASIA".into(),
         of: SessionSubject::Role {
             role: "Job".into(),
@@ -366,7 +374,7 @@ fn deleting_role_ends_its_sessions() {
         expires_s: 0,
     };
     let directory = store.directory();
-    let identity = directory.identity_for_session(&session(&[])).unwrap();
+    let identity = directory.identity_for_session(&role_session(&[])).unwrap();
     assert_eq!(
         identity.principal.arn,
         "arn:aws:sts::000000000000:assumed-role/Job/run-1"
@@ -376,7 +384,7 @@ fn deleting_role_ends_its_sessions() {
     // A different session with the same access key must not hit the cache.
     assert!(!may_read(
         &directory
-            .identity_for_session(&session(&[DENY_POLICY]))
+            .identity_for_session(&role_session(&[DENY_POLICY]))
             .unwrap()
     ));
     assert_eq!(
@@ -389,7 +397,7 @@ fn deleting_role_ends_its_sessions() {
     assert!(
         store
             .directory()
-            .identity_for_session(&session(&[]))
+            .identity_for_session(&role_session(&[]))
             .is_none(),
         "a recreated role must not make old sessions valid again"
     );

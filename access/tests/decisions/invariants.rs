@@ -24,6 +24,7 @@ struct Case {
     boundary_statements: Vec<Value>,
     session_statements: Vec<Value>,
     bucket_statements: Vec<Value>,
+    /// Whether the principals in the bucket policy are bound to their unique ids.
     binds_principal_ids: bool,
     user_owns_bucket: bool,
     action: &'static str,
@@ -35,12 +36,12 @@ struct Case {
 enum Caller {
     Anonymous,
     User,
-    SessionToken,
+    UserSession,
     Federated,
     FederatedByRoot,
     /// A role session without a session policy.
     Role,
-    RoleSession,
+    RoleWithSessionPolicy,
 }
 
 fn policy_text(statements: &[Value]) -> Option<String> {
@@ -56,7 +57,7 @@ impl Case {
             .collect();
         let boundary_arn = policy_text(&self.boundary_statements)
             .map(|_| "arn:aws:iam::000000000000:policy/limit");
-        let identity_document = |name: &str, id: &str, keys: Value| {
+        let user_or_role_document = |name: &str, id: &str, keys: Value| {
             json!({
                 "entity": {"name": name, "id": id, "tags": {"team": "red"}},
                 "rights": {"inline": inline_policies}, "boundary": boundary_arn, "keys": keys, "owner": "KEY",
@@ -66,11 +67,11 @@ impl Case {
         let documents = [
             (
                 "user/alice",
-                identity_document("alice", "AIDA1", json!({"KEY": 0})),
+                user_or_role_document("alice", "AIDA1", json!({"KEY": 0})),
             ),
             (
                 "role/reader",
-                identity_document("reader", "AROA1", json!({})),
+                user_or_role_document("reader", "AROA1", json!({})),
             ),
             ("policy/limit", boundary_policy),
         ];
@@ -91,8 +92,8 @@ impl Case {
     }
 
     fn identity(&self, directory: &Directory, caller: Caller) -> Identity {
-        let federated_subject = |key: &str| SessionSubject::Federated {
-            access_key: key.into(),
+        let federated_subject = |issuer_key: &str| SessionSubject::Federated {
+            access_key: issuer_key.into(),
             secret_digest: String::new(),
             name: "guest".into(),
         };
@@ -113,7 +114,7 @@ impl Case {
                 };
             }
             Caller::User => return (*directory.identity_for_key("KEY").unwrap()).clone(),
-            Caller::SessionToken => (
+            Caller::UserSession => (
                 SessionSubject::User {
                     access_key: "KEY".into(),
                     secret_digest: String::new(),
@@ -129,7 +130,7 @@ impl Case {
                 policy_text(&self.session_statements),
             ),
             Caller::Role => (role_subject, None),
-            Caller::RoleSession => (role_subject, policy_text(&self.session_statements)),
+            Caller::RoleWithSessionPolicy => (role_subject, policy_text(&self.session_statements)),
         };
         let policies = session_policy.into_iter().collect();
         let session = Session {
@@ -149,14 +150,14 @@ impl Case {
         let identity = self.identity(&directory, caller);
         let bucket_policy = policy_text(&self.bucket_statements).map(|text| {
             let policy = Policy::parse_resource(&text).unwrap();
-            let ids = if self.binds_principal_ids {
+            let principal_ids = if self.binds_principal_ids {
                 directory.bind_principals(&policy).unwrap()
             } else {
                 BTreeMap::new()
             };
             NamedPolicy {
                 name: "the bucket policy".to_owned(),
-                policy: policy.with_principal_ids(&ids),
+                policy: policy.with_principal_ids(&principal_ids),
             }
         });
         let mut context = Context::default();
@@ -193,13 +194,14 @@ impl Case {
     /// `principals`.
     fn without_grants_to(&self, principals: &[&str]) -> Self {
         let mut case = self.clone();
-        let is_named = |statement: &Value| {
+        let names_listed_principal = |statement: &Value| {
             principals
                 .iter()
                 .any(|name| statement["Principal"]["AWS"] == *name)
         };
-        case.bucket_statements
-            .retain(|statement| statement["Effect"] == "Deny" || !is_named(statement));
+        case.bucket_statements.retain(|statement| {
+            statement["Effect"] == "Deny" || !names_listed_principal(statement)
+        });
         case
     }
 }
@@ -230,9 +232,9 @@ fn condition() -> impl Strategy<Value = Value> {
     ];
     let string_condition = (select(operators), select(key_value_pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // None of the narrow networks here contains the caller's address. A policy limited to a narrow
-    // network is not public, so if the address matched, the policy could allow an anonymous
-    // request.
+    // The only narrow network here, 10.0.0.0/8, must not contain the caller's address. A policy
+    // limited to a narrow network does not count as public, so it could allow an anonymous request
+    // even while public access is blocked.
     let address_condition = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),
@@ -267,12 +269,12 @@ fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value 
         resources,
         condition(),
     )
-        .prop_map(move |(is_deny, is_negated, principal, action, resource, condition)| {
+        .prop_map(move |(is_deny, uses_not_principal, principal, action, resource, condition)| {
             let effect = if is_deny { "Deny" } else { "Allow" };
             let mut statement =
                 json!({"Effect": effect, "Action": action, "Resource": resource, "Condition": condition});
             if has_principal {
-                statement[if is_deny && is_negated { "NotPrincipal" } else { "Principal" }] = principal;
+                statement[if is_deny && uses_not_principal { "NotPrincipal" } else { "Principal" }] = principal;
             }
             statement
         })
@@ -295,26 +297,29 @@ prop_compose! {
 }
 
 fn caller() -> impl Strategy<Value = Caller> {
-    use Caller::{Anonymous, Federated, FederatedByRoot, Role, RoleSession, SessionToken, User};
+    use Caller::{
+        Anonymous, Federated, FederatedByRoot, Role, RoleWithSessionPolicy, User, UserSession,
+    };
     select(vec![
         Anonymous,
         User,
-        SessionToken,
+        UserSession,
         Federated,
         FederatedByRoot,
         Role,
-        RoleSession,
+        RoleWithSessionPolicy,
     ])
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The only exception is a bucket policy that grants access to a federated user by its own ARN.
+    /// A federated user can have more rights than its issuer only if the bucket policy grants
+    /// access to the federated user's own ARN. The test removes such grants.
     #[test]
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
-        prop_assert_eq!(case.allows(Caller::SessionToken), case.allows(Caller::User));
-        prop_assert!(!case.allows(Caller::RoleSession) || case.allows(Caller::Role));
+        prop_assert_eq!(case.allows(Caller::UserSession), case.allows(Caller::User));
+        prop_assert!(!case.allows(Caller::RoleWithSessionPolicy) || case.allows(Caller::Role));
         let case = case.without_grants_to(&[FEDERATED_USER_ARN]);
         prop_assert!(!case.allows(Caller::Federated) || case.allows(Caller::User));
     }
@@ -323,7 +328,7 @@ proptest! {
     fn grants_to_a_user_or_role_do_not_bypass_the_session_policy(case in case()) {
         let mut case = case.without_grants_to(&["*", FEDERATED_USER_ARN, ROLE_SESSION_ARN]);
         case.session_statements = vec![json!({"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::data/shared/*"})];
-        for caller in [Caller::Federated, Caller::FederatedByRoot, Caller::RoleSession] {
+        for caller in [Caller::Federated, Caller::FederatedByRoot, Caller::RoleWithSessionPolicy] {
             prop_assert!(!case.allows(caller), "{:?}", caller);
         }
     }

@@ -1,4 +1,4 @@
-//! Client for key services with the JSON API of AWS KMS.
+//! Client for key services that implement the JSON API of AWS KMS.
 
 use super::super::KeyError;
 use super::client::{Client, ServiceRequest, ServiceResponse};
@@ -23,7 +23,7 @@ const DEFAULT_PROFILE: &str = "default";
 /// An AWS KMS-compatible endpoint.
 pub struct AwsKms {
     region: String,
-    credentials: SecretFile,
+    credentials_file: SecretFile,
     profile: Option<String>,
 }
 
@@ -48,7 +48,7 @@ impl AwsKms {
     pub fn new(region: &str, credentials_file: &Path, profile: Option<String>) -> Self {
         Self {
             region: region.to_owned(),
-            credentials: SecretFile::new(credentials_file),
+            credentials_file: SecretFile::new(credentials_file),
             profile,
         }
     }
@@ -69,8 +69,9 @@ impl AwsKms {
         })
     }
 
-    /// Asks the service to unwrap a key. The request omits `key_id`: the ciphertext identifies its
-    /// own key, and `key_id` may be an alias that now points to a different key.
+    /// Asks the service to unwrap a key. The request omits `key_id`: the ciphertext already
+    /// identifies the KMS key that encrypted it, and `key_id` may be an alias that now points to a
+    /// different key.
     pub async fn decrypt(
         &self,
         client: &Client,
@@ -78,8 +79,8 @@ impl AwsKms {
         wrapped_key: &[u8],
         context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
-        let blob = STANDARD.encode(wrapped_key);
-        let body = json!({ "CiphertextBlob": blob, "EncryptionContext": parse_context(context)? });
+        let ciphertext_base64 = STANDARD.encode(wrapped_key);
+        let body = json!({ "CiphertextBlob": ciphertext_base64, "EncryptionContext": parse_context(context)? });
         let response = self.call(client, "Decrypt", &body).await?;
         parse_key(&decode_base64(
             &parse_response(&response, key_id)?.plaintext,
@@ -92,8 +93,8 @@ impl AwsKms {
         operation: &str,
         body: &Value,
     ) -> Result<ServiceResponse, KeyError> {
-        let text = self.credentials.text().await?;
-        let credentials = Credentials::parse(&text, self.profile.as_deref())
+        let credentials_text = self.credentials_file.text().await?;
+        let credentials = Credentials::parse(&credentials_text, self.profile.as_deref())
             .map_err(|error| KeyError::Unavailable(error.to_string()))?;
         let body = body.to_string();
         let headers = self.signed_request_headers(client.url(), &credentials, operation, &body);
@@ -122,12 +123,12 @@ impl AwsKms {
         let host = url
             .authority()
             .map_or("", hyper::http::uri::Authority::as_str);
-        let target = format!("TrentService.{operation}");
+        let amz_target = format!("TrentService.{operation}");
         let mut signed_headers = vec![
             ("content-type", "application/x-amz-json-1.1"),
             ("host", host),
             ("x-amz-date", timestamp.as_str()),
-            ("x-amz-target", target.as_str()),
+            ("x-amz-target", amz_target.as_str()),
         ];
         signed_headers.extend(
             credentials
@@ -165,7 +166,7 @@ impl AwsKms {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "profile {0:?} in the credentials file lacks `access_key` or `secret_key`: check the file and \
+    "profile {0:?} in the AWS KMS credentials file lacks `access_key` or `secret_key`: check the file and \
      the `profile` option"
 )]
 struct IncompleteProfile(String);
@@ -175,10 +176,10 @@ impl<'a> Credentials<'a> {
     /// or `default` if there are several. Lines before the first section header belong to
     /// `default`.
     fn parse(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfile> {
-        let (mut profiles, mut section) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
+        let (mut profiles, mut current_profile) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
         for line in text.lines().map(str::trim) {
             if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-                section = name.trim().strip_prefix("profile ").unwrap_or(name).trim();
+                current_profile = name.trim().strip_prefix("profile ").unwrap_or(name).trim();
                 continue;
             }
             let Some((name, value)) = line.split_once('=') else {
@@ -187,13 +188,13 @@ impl<'a> Credentials<'a> {
             let value = value.trim().trim_matches('"');
             match name.trim() {
                 "access_key" | "aws_access_key_id" => {
-                    profiles.entry(section).or_default().access_key = value;
+                    profiles.entry(current_profile).or_default().access_key = value;
                 }
                 "secret_key" | "aws_secret_access_key" => {
-                    profiles.entry(section).or_default().secret_key = value;
+                    profiles.entry(current_profile).or_default().secret_key = value;
                 }
                 "session_token" | "aws_session_token" => {
-                    profiles.entry(section).or_default().session_token = Some(value);
+                    profiles.entry(current_profile).or_default().session_token = Some(value);
                 }
                 _ => {}
             }
@@ -203,13 +204,13 @@ impl<'a> Credentials<'a> {
             .next()
             .copied()
             .filter(|_| profiles.len() == 1);
-        let name = profile.or(only_profile).unwrap_or(DEFAULT_PROFILE);
-        let credentials = profiles.get(name).filter(|credentials| {
+        let profile_name = profile.or(only_profile).unwrap_or(DEFAULT_PROFILE);
+        let credentials = profiles.get(profile_name).filter(|credentials| {
             !credentials.access_key.is_empty() && !credentials.secret_key.is_empty()
         });
         credentials
             .copied()
-            .ok_or_else(|| IncompleteProfile(name.to_owned()))
+            .ok_or_else(|| IncompleteProfile(profile_name.to_owned()))
     }
 }
 

@@ -22,7 +22,7 @@ const ATTEMPTS_MAX: u32 = 3;
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 /// After a request has failed all its attempts, new requests fail immediately for this long.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent requests; others wait.
+/// Maximum number of concurrent requests. Further requests wait for one of these to finish.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -41,8 +41,8 @@ pub enum ClientError {
 #[derive(Debug, thiserror::Error)]
 enum AttemptError {
     #[error(transparent)]
-    Closed(#[from] AcquireError),
-    #[error("invalid request URL")]
+    SemaphoreClosed(#[from] AcquireError),
+    #[error("the URL of the request to the key service is invalid")]
     Url,
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -72,15 +72,15 @@ pub struct Client {
     url: String,
     http_client: HttpClient,
     attempt_timeout: Duration,
-    permits: Semaphore,
-    /// When and why the most recent request failed all its attempts. Cleared by a successful
-    /// request.
+    request_permits: Semaphore,
+    /// The time and reason of the last request that failed on every attempt. Cleared by a
+    /// successful request.
     last_failure: Mutex<Option<(Instant, String)>>,
 }
 
 impl Client {
     /// Creates a client that trusts the certificates in `ca_file`, or the system's certificates if
-    /// it is `None`.
+    /// `ca_file` is `None`.
     pub fn new(
         url: &str,
         ca_file: Option<&Path>,
@@ -100,7 +100,7 @@ impl Client {
             url,
             http_client,
             attempt_timeout,
-            permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+            request_permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
             last_failure: Mutex::default(),
         })
     }
@@ -119,10 +119,10 @@ impl Client {
         {
             return Err(KeyError::Unavailable(reason.clone()));
         }
-        let (mut backoff, mut reason) = (FIRST_BACKOFF, String::new());
+        let (mut backoff, mut failure_reason) = (FIRST_BACKOFF, String::new());
         for attempt in 1..=ATTEMPTS_MAX {
             let attempt_future = timeout(self.attempt_timeout.scaled(), async {
-                let _permit = self.permits.acquire().await?;
+                let _permit = self.request_permits.acquire().await?;
                 self.send_once(service_request).await
             });
             match attempt_future.await {
@@ -130,9 +130,9 @@ impl Client {
                     *self.last_failure.lock() = None;
                     return Ok(response);
                 }
-                Ok(Err(error)) => reason = error.to_string(),
+                Ok(Err(error)) => failure_reason = error.to_string(),
                 Err(_) => {
-                    reason = format!(
+                    failure_reason = format!(
                         "the key service sent no response within {} s",
                         self.attempt_timeout.scaled().as_secs_f32()
                     );
@@ -145,10 +145,10 @@ impl Client {
         }
         tracing::warn!(
             url = self.url,
-            "request to the key service failed: {reason}"
+            "request to the key service failed: {failure_reason}"
         );
-        *self.last_failure.lock() = Some((Instant::now(), reason.clone()));
-        Err(KeyError::Unavailable(reason))
+        *self.last_failure.lock() = Some((Instant::now(), failure_reason.clone()));
+        Err(KeyError::Unavailable(failure_reason))
     }
 
     async fn send_once(

@@ -1,10 +1,10 @@
 //! External key services named in the gateway's configuration: HashiCorp Vault, OpenBao, or an
 //! endpoint with the AWS KMS API.
 //!
-//! A service generates a key and returns it in plaintext and wrapped form. Normally, that key wraps
-//! the data key of a single object. With `BucketKeyEnabled`, the generated key is cached for a few
-//! minutes, and wraps the data keys of all objects with the same encryption context. Those objects
-//! then need only one request to the service.
+//! A service generates a key and returns it in plaintext and wrapped form. Normally, this generated
+//! key wraps the data key of a single object. With `BucketKeyEnabled`, the generated key is cached
+//! for a few minutes, and wraps the data keys of all objects with the same encryption context.
+//! Those objects then need only one request to the service.
 
 mod aws;
 mod client;
@@ -32,8 +32,8 @@ use ttl_cache::{TtlCache, digest};
 use vault::Vault;
 use zeroize::Zeroizing;
 
-/// An entry of `ServiceConfig::keys` that matches every key that is neither in the keyring nor
-/// listed by another service.
+/// The wildcard entry in `ServiceConfig::keys`. It matches any key that is not in the keyring and
+/// that no service lists by name.
 pub const WILDCARD_KEY: &str = "*";
 
 /// The configuration of one key service.
@@ -42,12 +42,12 @@ pub struct ServiceConfig {
     /// An `http://` or `https://` URL.
     pub url: String,
     pub engine: EngineConfig,
-    /// The names by which requests refer to this service's keys. `*` matches all keys that are not
-    /// found elsewhere.
+    /// The names by which requests refer to this service's keys. `*` matches any key that is not in
+    /// the keyring and that no service lists by name.
     pub keys: Vec<String>,
     /// The key used for SSE-S3, and for SSE-KMS without a key id.
     pub default_key: Option<String>,
-    /// PEM file with the certificates to trust. Defaults to the system's.
+    /// PEM file with the certificates to trust. Defaults to the system's root certificates.
     pub ca_file: Option<PathBuf>,
     /// Timeout of each request attempt.
     pub timeout: Duration,
@@ -72,8 +72,8 @@ pub enum EngineConfig {
         region: String,
         /// File that contains the access key and secret key.
         credentials_file: PathBuf,
-        /// The profile to use from that file. If unset, the file's only profile or else `default`
-        /// is used.
+        /// The profile to use from `credentials_file`. Defaults to the file's only profile, or to
+        /// `default` if the file has several.
         profile: Option<String>,
     },
 }
@@ -116,9 +116,10 @@ struct Service {
     default_key: Option<String>,
     engine: Engine,
     client: Client,
-    /// Cache of unwrapped keys, by wrapped key and associated data.
+    /// Plaintext of generated keys, looked up by their wrapped form and associated data.
     unwrapped_keys: TtlCache<DataKey>,
-    /// Keys shared by objects with `BucketKeyEnabled`, by key id and context.
+    /// Generated keys that objects with `BucketKeyEnabled` share, looked up by key id and
+    /// associated data.
     bucket_keys: TtlCache<GeneratedKey>,
 }
 
@@ -164,14 +165,14 @@ impl Services {
     /// Finds the service that lists a key under either `key_name` (as given in the request) or
     /// `key_id` (the id extracted from an ARN or alias).
     pub fn find<'a>(&'a self, key_name: &'a str, key_id: &'a str) -> Option<ServiceKey<'a>> {
-        let lookup = |service: &'a Service| {
+        let find_in_service = |service: &'a Service| {
             let key = service
                 .keys
                 .iter()
                 .find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == key_id));
             key.map(|id| ServiceKey { id, service })
         };
-        self.0.iter().find_map(lookup)
+        self.0.iter().find_map(find_in_service)
     }
 
     /// Finds the service that lists the wildcard key.
@@ -184,7 +185,8 @@ impl Services {
             .0
             .iter()
             .find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
-        // AWS KMS accepts ARNs, including those of other accounts, so pass it the full name.
+        // AWS KMS accepts ARNs, including those of other accounts, so keep the full key name
+        // instead of extracting the id.
         let id = if matches!(service.engine, Engine::Aws(_)) {
             key_name
         } else {
@@ -203,19 +205,19 @@ impl Services {
         })
     }
 
-    /// Tests every configured key: has the service generate a data key under it, then unwraps that
-    /// data key. For each configured key, returns a label (service URL and key id) with the elapsed
-    /// time or the error.
+    /// Tests each configured key by asking its service to generate a data key and then to unwrap
+    /// that data key. For each configured key, returns a label (service URL and key id) with the
+    /// elapsed time or the error.
     pub async fn self_test(&self) -> Vec<(String, Result<Duration, KeyError>)> {
         let mut results = Vec::new();
         for service in &self.0 {
-            let ids = service
+            let key_ids = service
                 .keys
                 .iter()
                 .filter(|key| *key != WILDCARD_KEY)
                 .chain(&service.default_key);
-            let ids: BTreeSet<&String> = ids.collect();
-            for id in ids {
+            let key_ids: BTreeSet<&String> = key_ids.collect();
+            for id in key_ids {
                 let (service_key, start_time) = (ServiceKey { id, service }, Instant::now());
                 let result = match service_key.generate(b"check", None).await {
                     Ok(generated_key) => service_key

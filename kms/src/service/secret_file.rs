@@ -31,7 +31,7 @@ impl SecretFile {
         }
     }
 
-    /// Returns the file's contents, which may be a few seconds stale.
+    /// Returns the file's contents, which may be up to `RELOAD_INTERVAL` old.
     pub async fn text(&self) -> Result<SecretText, KeyError> {
         let cache_entry = self.cache.lock().clone();
         match cache_entry {
@@ -55,7 +55,7 @@ impl SecretFile {
             Ok(Ok(text)) if text.len() <= FILE_BYTES_MAX => text,
             Ok(Ok(_)) => {
                 return Err(KeyError::Unavailable(format!(
-                    "{display_path} is too large for a secret file"
+                    "{display_path} is too large for a key service credentials file (at most {FILE_BYTES_MAX} bytes)"
                 )));
             }
             Ok(Err(error)) => {

@@ -36,6 +36,7 @@ struct MockKeyService {
     wrapping_key: WrappingKey,
     /// The valid Vault token. If `None`, Vault requests get a 503.
     token: Mutex<Option<String>>,
+    /// The Vault path or AWS operation of each request received.
     requests: Mutex<Vec<String>>,
 }
 
@@ -254,9 +255,9 @@ fn write_secret_file(dir: &Path, text: &str) -> PathBuf {
 
 #[tokio::test]
 async fn vault_wraps_data_keys_and_gateway_caches_them() {
-    let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
+    let (mock_service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
     let config = vault_config(
-        &service.listen().await,
+        &mock_service.listen().await,
         &write_secret_file(dir.path(), "t1\n"),
     );
     let key_manager = new_key_manager(&config);
@@ -271,7 +272,7 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
         key
     );
     assert_eq!(
-        service.requests.lock().len(),
+        mock_service.requests.lock().len(),
         1,
         "a generated key should be cached"
     );
@@ -285,7 +286,7 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
         );
     }
     assert_eq!(
-        *service.requests.lock(),
+        *mock_service.requests.lock(),
         [
             "/v1/transit/datakey/plaintext/orders",
             "/v1/transit/decrypt/orders"
@@ -318,9 +319,9 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
 
 #[tokio::test]
 async fn bucket_key_needs_one_request_for_many_objects() {
-    let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
+    let (mock_service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let key_manager = new_key_manager(&vault_config(
-        &service.listen().await,
+        &mock_service.listen().await,
         &write_secret_file(dir.path(), "t"),
     ));
     let bucket_key_request = kms_request("orders", None, true);
@@ -336,24 +337,24 @@ async fn bucket_key_needs_one_request_for_many_objects() {
         first.0, second.0,
         "each object should have its own data key"
     );
-    assert_eq!(service.requests.lock().len(), 1);
+    assert_eq!(mock_service.requests.lock().len(), 1);
     generate_key(&key_manager, &kms_request("orders", None, false))
         .await
         .unwrap();
     generate_key(&key_manager, &kms_request("orders", None, false))
         .await
         .unwrap();
-    assert_eq!(service.requests.lock().len(), 3);
+    assert_eq!(mock_service.requests.lock().len(), 3);
 }
 
 #[tokio::test]
 async fn renewed_token_is_reloaded_and_outage_fails_fast() {
-    let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
+    let (mock_service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
     let token_file = write_secret_file(dir.path(), "t1");
-    let key_manager = new_key_manager(&vault_config(&service.listen().await, &token_file));
+    let key_manager = new_key_manager(&vault_config(&mock_service.listen().await, &token_file));
     let request = kms_request("orders", None, false);
     let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
-    *service.token.lock() = Some("t2".into());
+    *mock_service.token.lock() = Some("t2".into());
     let error_text = generate_key(&key_manager, &request)
         .await
         .unwrap_err()
@@ -365,20 +366,23 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     fs::write(&token_file, "t2").unwrap();
     generate_key(&key_manager, &request).await.unwrap();
 
-    *service.token.lock() = None;
-    let initial_request_count = service.requests.lock().len();
+    *mock_service.token.lock() = None;
+    let initial_request_count = mock_service.requests.lock().len();
     let error = generate_key(&key_manager, &request).await.unwrap_err();
     assert!(
         matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")),
         "{error}"
     );
-    assert_eq!(service.requests.lock().len(), initial_request_count + 3);
+    assert_eq!(
+        mock_service.requests.lock().len(),
+        initial_request_count + 3
+    );
     assert_eq!(
         generate_key(&key_manager, &request).await.unwrap_err(),
         error
     );
     assert_eq!(
-        service.requests.lock().len(),
+        mock_service.requests.lock().len(),
         initial_request_count + 3,
         "no request should be sent during the cooldown"
     );
@@ -387,18 +391,18 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
         key,
         "a cached key should not need the service"
     );
-    *service.token.lock() = Some("t2".into());
+    *mock_service.token.lock() = Some("t2".into());
     tokio::time::sleep(Duration::from_millis(1100)).await;
     generate_key(&key_manager, &request).await.unwrap();
 }
 
 #[tokio::test]
 async fn unresponsive_service_times_out() {
-    let (silent_listener, dir) = (
+    let (unresponsive_listener, dir) = (
         TcpListener::bind("127.0.0.1:0").await.unwrap(),
         tempfile::tempdir().unwrap(),
     );
-    let url = format!("http://{}", silent_listener.local_addr().unwrap());
+    let url = format!("http://{}", unresponsive_listener.local_addr().unwrap());
     let config = ServiceConfig {
         timeout: Duration::from_millis(50),
         ..vault_config(&url, &write_secret_file(dir.path(), "t"))
@@ -414,7 +418,7 @@ async fn unresponsive_service_times_out() {
 
 #[tokio::test]
 async fn aws_kms_requests_are_signed_and_errors_classified() {
-    let (service, dir) = (MockKeyService::new(""), tempfile::tempdir().unwrap());
+    let (mock_service, dir) = (MockKeyService::new(""), tempfile::tempdir().unwrap());
     let credentials_file =
         write_secret_file(dir.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
     let config = ServiceConfig {
@@ -424,7 +428,7 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
             profile: None,
         },
         keys: vec!["*".into()],
-        ..vault_config(&service.listen().await, Path::new(""))
+        ..vault_config(&mock_service.listen().await, Path::new(""))
     };
     let key_manager = new_key_manager(&config);
     let arn = "arn:aws:kms:eu-test-1:111122223333:key/1234";
@@ -441,7 +445,10 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
             .unwrap(),
         key
     );
-    assert_eq!(*service.requests.lock(), ["GenerateDataKey", "Decrypt"]);
+    assert_eq!(
+        *mock_service.requests.lock(),
+        ["GenerateDataKey", "Decrypt"]
+    );
     let generation_error = async |key_id: &str| {
         generate_key(&key_manager, &kms_request(key_id, None, false))
             .await
@@ -467,10 +474,13 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
 
 #[tokio::test]
 async fn default_key_is_used_when_none_is_named() {
-    let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
+    let (mock_service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let config = ServiceConfig {
         default_key: Some("orders".into()),
-        ..vault_config(&service.listen().await, &write_secret_file(dir.path(), "t"))
+        ..vault_config(
+            &mock_service.listen().await,
+            &write_secret_file(dir.path(), "t"),
+        )
     };
     let key_manager = new_key_manager(&config);
     for request in [
@@ -492,7 +502,7 @@ async fn default_key_is_used_when_none_is_named() {
         );
     }
     assert_eq!(
-        service.requests.lock().len(),
+        mock_service.requests.lock().len(),
         2,
         "SSE-S3 objects should share a key"
     );
@@ -500,7 +510,7 @@ async fn default_key_is_used_when_none_is_named() {
 
 #[tokio::test]
 async fn service_certificate_is_verified() {
-    let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
+    let (mock_service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let CertifiedKey { cert, signing_key } =
         generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let private_key = PrivateKeyDer::try_from(signing_key.serialize_der()).unwrap();
@@ -514,11 +524,11 @@ async fn service_certificate_is_verified() {
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let server = service.clone();
+    let listener_mock = mock_service.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                tokio::spawn(server.clone().serve(stream));
+                tokio::spawn(listener_mock.clone().serve(stream));
             }
         }
     });
@@ -578,7 +588,8 @@ async fn works_with_real_vault() {
         return eprintln!("SKIPPED: `vault` is not installed; only the mock was tested");
     };
     let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
-    // Keep the pipe open, so that the server can continue to write.
+    // Keep `lines` alive until the test ends, so that Vault can continue to write to its stdout
+    // pipe.
     let mut lines = lines.map_while(Result::ok);
     assert!(
         lines.any(|line| line.contains("Development mode")),

@@ -33,8 +33,8 @@ impl<V: Clone> TtlCache<V> {
         (Instant::now() < *expires_at).then(|| value.clone())
     }
 
-    /// Inserts an entry. If the cache is full, first evicts the expired entries or, if there are
-    /// none, an arbitrary entry.
+    /// Inserts an entry. If the cache is full, first evicts the expired entries. If it is still
+    /// full, evicts an arbitrary entry.
     pub fn put(&self, key: Digest, value: V) {
         if self.ttl.is_zero() {
             return;
@@ -45,9 +45,9 @@ impl<V: Clone> TtlCache<V> {
             entries.retain(|_, (expires_at, _)| now < *expires_at);
         }
         if entries.len() >= ENTRIES_MAX
-            && let Some(victim) = entries.keys().next().copied()
+            && let Some(key_to_evict) = entries.keys().next().copied()
         {
-            entries.remove(&victim);
+            entries.remove(&key_to_evict);
         }
         entries.insert(key, (Instant::now() + self.ttl, value));
     }

@@ -19,7 +19,7 @@ use tenfour_encryption::DataKey;
 pub struct Vault {
     mount: String,
     namespace: Option<HeaderValue>,
-    token: SecretFile,
+    token_file: SecretFile,
 }
 
 #[derive(Deserialize)]
@@ -51,7 +51,7 @@ impl Vault {
         Some(Self {
             mount: mount.to_owned(),
             namespace,
-            token: SecretFile::new(token_file),
+            token_file: SecretFile::new(token_file),
         })
     }
 
@@ -99,7 +99,7 @@ impl Vault {
         key_name: &str,
         body: &str,
     ) -> Result<ServiceResponse, KeyError> {
-        // Validate the key name, because it becomes part of the path.
+        // Validate the key name, because it becomes part of the URL path.
         let is_allowed_in_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if key_name.is_empty()
             || !key_name.bytes().all(is_allowed_in_name)
@@ -115,10 +115,10 @@ impl Vault {
                 body: body.to_owned().into(),
             })
         };
-        let token = self.token.text().await?;
+        let token = self.token_file.text().await?;
         let response = client.send(&build_request(&token)?).await?;
         if response.status == StatusCode::FORBIDDEN
-            && let Some(renewed_token) = self.token.reload_if_changed(&token).await
+            && let Some(renewed_token) = self.token_file.reload_if_changed(&token).await
         {
             return client.send(&build_request(&renewed_token)?).await;
         }
@@ -153,7 +153,8 @@ impl Vault {
         if response.status.is_success() {
             let malformed_response_error = || {
                 KeyError::Unavailable(
-                    "the key service's response is not a valid transit engine response".to_owned(),
+                    "the key service's response is not a valid Vault transit engine response"
+                        .to_owned(),
                 )
             };
             return vault_response
@@ -177,8 +178,8 @@ impl Vault {
             {
                 KeyError::Damaged
             }
-            // An invalid or expired token is a temporary failure, which renewing the token fixes.
-            // That 403 therefore falls through to `Unavailable` instead of `Denied`.
+            // A 403 for an invalid or expired token is temporary, because the token can be renewed.
+            // It therefore falls through to `Unavailable` instead of `Denied`.
             StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
                 KeyError::Denied(format!("{}: {}", response.status, error_text.trim()))
             }

@@ -25,13 +25,13 @@ pub(super) trait Protocol: Sync {
 
     fn connect(&self) -> impl Future<Output = io::Result<Self::Connection>> + Send;
 
-    /// Waits until the broker no longer throttles this client.
+    /// Waits until any throttling that the broker has requested is over.
     fn wait_until_ready(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
 
-    /// Sends a message and waits for its acknowledgement. The outer error means a broken
-    /// connection; the inner error is the broker's rejection.
+    /// Sends a message and waits for its acknowledgement. An outer error means that the connection
+    /// is broken. An inner error means that the broker responded with an error.
     fn publish(
         &self,
         connection: &mut Self::Connection,
@@ -55,20 +55,22 @@ impl<P: Protocol> Pool<P> {
     }
 
     /// Sends a message. The wait for a free connection and the send itself have separate timeouts.
-    /// With a shared timeout, a send could start just before the deadline and time out although the
-    /// broker stored the message. The retry would then duplicate it.
+    /// With one shared timeout, a send could start just before the deadline, and time out even
+    /// though the broker stored the message. The retry would then duplicate the message.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
         let acquire_permit = async {
             let permit = self.permits.acquire().await.map_err(SendError::new)?;
             self.protocol.wait_until_ready().await;
             Ok(permit)
         };
-        let busy_error = |_| {
+        let wait_timeout_error = |_| {
             SendError::new(
                 "timed out waiting to send the event: the broker is slow or is throttling this client",
             )
         };
-        let _permit = with_timeout(acquire_permit).await.map_err(busy_error)?;
+        let _permit = with_timeout(acquire_permit)
+            .await
+            .map_err(wait_timeout_error)?;
         // After a failure, drop the idle connections too, because they are probably also dead.
         with_timeout(self.publish(message))
             .await
@@ -95,9 +97,9 @@ impl<P: Protocol> Pool<P> {
     }
 }
 
-/// Runs one attempt per server and returns the first success, or the last error if all attempts
-/// fail. The attempts start at staggered times and overlap, so that a hung server does not block
-/// the others.
+/// Runs `attempts` (one per server), and returns the first success, or the last error if all
+/// attempts fail. The attempts start at staggered times and overlap, so that a hung server does not
+/// block the others.
 pub(super) async fn first_success<T>(
     attempts: Vec<impl Future<Output = io::Result<T>>>,
 ) -> io::Result<T> {

@@ -26,8 +26,8 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 pub(super) struct Kafka {
     bootstrap_brokers: Vec<String>,
     topic: String,
-    /// The lock is held while topic metadata is fetched, so that concurrent messages share one
-    /// fetch.
+    /// The partition leaders and their connection pools. The lock is held while topic metadata is
+    /// fetched, so that concurrent messages share one fetch.
     routes: tokio::sync::Mutex<Routes>,
     /// Time of the most recent failed send.
     last_failure_at: Mutex<Option<Instant>>,
@@ -70,16 +70,16 @@ impl Kafka {
 
     async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
         let (partition, leader_pool) = with_timeout(self.route(key)).await?;
-        let now = SystemTime::now()
+        let time_since_epoch = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let batch = wire::encode_record_batch(
             key.as_bytes(),
             message,
-            i64::try_from(now.as_millis()).unwrap_or(0),
+            i64::try_from(time_since_epoch.as_millis()).unwrap_or(0),
         );
-        // Give the broker a shorter timeout than the gateway's own, so that the gateway can report
-        // the broker's error code.
+        // Give the broker a shorter timeout than the gateway's own. The broker then times out
+        // first, and the gateway can report the broker's error code.
         let request = wire::encode_produce_request(
             &self.topic,
             partition,
@@ -89,7 +89,7 @@ impl Kafka {
         leader_pool.send(&request).await
     }
 
-    /// Returns the partition for a key, and the connection pool of its leader.
+    /// Returns the partition for a message key, and the connection pool of that partition's leader.
     async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
         let last_failure_at = *self.last_failure_at.lock();
@@ -162,7 +162,8 @@ impl Routes {
                 .unwrap_or_else(|| Arc::new(Pool::new(broker)));
             self.broker_pools.insert(address.clone(), pool);
         }
-        let with_leader_address = |(partition, leader)| (partition, brokers.get(&leader).cloned());
+        let with_leader_address =
+            |(partition, leader_id)| (partition, brokers.get(&leader_id).cloned());
         self.partitions = leaders.into_iter().map(with_leader_address).collect();
         self.fetched_at = Some(Instant::now());
     }
@@ -224,7 +225,7 @@ async fn call(
         || stream.read_i32().await? != correlation_id
     {
         return Err(io::Error::other(
-            "invalid response from the Kafka broker: the address must be that of a plaintext Kafka listener",
+            "invalid response from the Kafka broker: check that the configured address is a plaintext Kafka listener",
         ));
     }
     let mut response = vec![0; response_len - 4];

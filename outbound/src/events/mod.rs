@@ -28,7 +28,8 @@ const NAME_BYTES_MAX: usize = 64;
 /// Configuration of event notifications.
 #[derive(Clone, Debug, Default)]
 pub struct EventsConfig {
-    /// The cluster's S3 region, as used in request signatures. Events report it as their origin.
+    /// The cluster's S3 region, as used in request signatures. Each event names this region as its
+    /// origin.
     pub region: String,
     /// The targets, with their names.
     pub targets: Vec<(String, EventTarget)>,
@@ -49,7 +50,7 @@ pub enum EventTarget {
         /// `nats://HOST:PORT`, or a comma-separated list of such addresses.
         address: String,
         subject: String,
-        /// Whether the subject is stored by a JetStream stream, which acknowledges each message.
+        /// Whether a JetStream stream stores the subject's messages and acknowledges each one.
         jetstream: bool,
     },
     /// Produces one Kafka record per event.
@@ -120,8 +121,8 @@ impl SendError {
         }
     }
 
-    /// Whether the target responded and rejected the event. Retrying a rejected event helps only if
-    /// the target is temporarily rejecting all events.
+    /// Whether the target responded and rejected the event. Retrying will not help, unless the
+    /// target is temporarily rejecting every event.
     pub fn is_rejection(&self) -> bool {
         self.is_rejection
     }
@@ -137,6 +138,7 @@ enum Sender {
 #[derive(Default)]
 pub struct EventTargets {
     region: String,
+    /// Each target's kind (see [`EventTarget::kind`]) and sender, by target name.
     targets: BTreeMap<String, (&'static str, Sender)>,
 }
 
@@ -227,7 +229,7 @@ async fn with_timeout<T>(
 mod tests {
     use super::*;
 
-    fn targets(names: &[&str], url: &str) -> Result<EventTargets, EventsConfigError> {
+    fn webhook_targets(names: &[&str], url: &str) -> Result<EventTargets, EventsConfigError> {
         let target = EventTarget::Webhook {
             url: url.into(),
             token: Some(Token("secret".into())),
@@ -245,7 +247,7 @@ mod tests {
 
     #[tokio::test]
     async fn target_names_and_urls_are_validated() {
-        let event_targets = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
+        let event_targets = webhook_targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
         assert!(
             event_targets.has_target_of_kind("a", "webhook")
                 && !event_targets.has_target_of_kind("a", "nats")
@@ -259,7 +261,7 @@ mod tests {
                 .to_string()
                 .contains("no target \"c\"")
         );
-        let config_error = |names, url| targets(names, url).err();
+        let config_error = |names, url| webhook_targets(names, url).err();
         assert_eq!(
             config_error(&["a", "a"], "http://h/"),
             Some(EventsConfigError::DuplicateName("a".into()))

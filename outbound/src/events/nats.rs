@@ -5,7 +5,7 @@
 //! arrives with no `-ERR` before it. This check needs no permission other than publishing to the
 //! subject.
 //!
-//! With JetStream, the stream's reply is the acknowledgement.
+//! With JetStream, the gateway instead waits for the stream's acknowledgement on a reply subject.
 
 use super::SendError;
 use super::connections::{Protocol, dial, first_success};
@@ -91,11 +91,11 @@ enum Response {
 }
 
 impl Nats {
-    pub(super) fn new(urls: String, subject: String, jetstream: bool) -> Self {
+    pub(super) fn new(urls: String, subject: String, uses_jetstream: bool) -> Self {
         Self {
             urls,
             subject,
-            uses_jetstream: jetstream,
+            uses_jetstream,
             discovered_servers: Mutex::default(),
         }
     }
@@ -146,9 +146,9 @@ impl Nats {
             Some(Err(token)) => options["auth_token"] = decode(token).into(),
             None => {}
         }
-        // Subscribe to acknowledgements before publishing anything, so that a missing subscribe
-        // permission fails the connection. Otherwise JetStream would store every event, but the
-        // gateway would never see the acknowledgement and would retry indefinitely.
+        // Subscribe to acknowledgements before publishing anything, so that connecting fails if the
+        // gateway lacks permission to subscribe. Otherwise JetStream would store every event, but
+        // the gateway would never see the acknowledgement and would retry indefinitely.
         let subscribe_command = if self.uses_jetstream {
             format!("SUB {}.* 1\r\n", connection.inbox)
         } else {
@@ -162,8 +162,8 @@ impl Nats {
             .await?
             .map_err(io::Error::other)?;
 
-        // Discovered servers inherit the configured TLS name, because servers advertise IP
-        // addresses, which certificates rarely contain.
+        // Verify discovered servers against the configured TLS name. NATS advertises them by IP
+        // address, and certificates rarely contain IP addresses.
         let to_server = |address| Server {
             address,
             ..server.clone()
@@ -190,15 +190,16 @@ impl Protocol for Nats {
             .map(Server::parse)
             .collect::<io::Result<Vec<_>>>()?;
         let discovered_servers = self.discovered_servers.lock().clone();
-        for member in discovered_servers {
+        for discovered_server in discovered_servers {
             if servers
                 .iter()
-                .all(|server| server.address != member.address)
+                .all(|server| server.address != discovered_server.address)
             {
-                servers.push(member);
+                servers.push(discovered_server);
             }
         }
-        // If any URL contains credentials, use the first such credentials for all servers.
+        // All servers share the same credentials, taken from the first URL that contains
+        // credentials.
         let credentials = servers
             .iter()
             .find_map(|server| server.credentials.as_deref());
@@ -216,16 +217,16 @@ impl Protocol for Nats {
     ) -> io::Result<Result<(), SendError>> {
         let (subject, payload_len) = (&self.subject, message.len());
         if !self.uses_jetstream {
-            let header = format!("PUB {subject} {payload_len}\r\n");
+            let pub_command = format!("PUB {subject} {payload_len}\r\n");
             connection
-                .write(&[header.as_bytes(), message, b"\r\nPING\r\n"].concat())
+                .write(&[pub_command.as_bytes(), message, b"\r\nPING\r\n"].concat())
                 .await?;
             return connection.wait_for_pong().await;
         }
         let reply_to = format!("{}.{}", connection.inbox, rand::random::<u64>());
-        let header = format!("PUB {subject} {reply_to} {payload_len}\r\n");
+        let pub_command = format!("PUB {subject} {reply_to} {payload_len}\r\n");
         connection
-            .write(&[header.as_bytes(), message, b"\r\n"].concat())
+            .write(&[pub_command.as_bytes(), message, b"\r\n"].concat())
             .await?;
         loop {
             match connection.read().await? {
@@ -321,24 +322,22 @@ impl Connection {
                         Err(io::Error::other(error))
                     };
                 }
-                ["MSG", subject, .., total_bytes] => (subject, "0", total_bytes),
-                ["HMSG", subject, .., header_bytes, total_bytes] => {
-                    (subject, header_bytes, total_bytes)
-                }
+                ["MSG", subject, .., total_len] => (subject, "0", total_len),
+                ["HMSG", subject, .., header_len, total_len] => (subject, header_len, total_len),
                 _ => return Err(malformed_response_error()),
             };
             let lengths = header_len_text
                 .parse::<usize>()
                 .ok()
                 .zip(total_len_text.parse::<usize>().ok());
-            let lengths = lengths.filter(|(header_bytes, total_bytes)| {
-                header_bytes <= total_bytes && *total_bytes <= RESPONSE_BYTES_MAX
+            let lengths = lengths.filter(|(header_len, total_len)| {
+                header_len <= total_len && *total_len <= RESPONSE_BYTES_MAX
             });
-            let (header_bytes, total_bytes) = lengths.ok_or_else(malformed_response_error)?;
-            let mut headers = vec![0; total_bytes + 2];
+            let (header_len, total_len) = lengths.ok_or_else(malformed_response_error)?;
+            let mut headers = vec![0; total_len + 2];
             self.stream.read_exact(&mut headers).await?;
-            headers.truncate(total_bytes);
-            let payload = headers.split_off(header_bytes);
+            headers.truncate(total_len);
+            let payload = headers.split_off(header_len);
             return Ok(Response::Message {
                 subject: subject.to_owned(),
                 headers,
@@ -356,7 +355,7 @@ async fn read_line<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> io::Resul
         .await?;
     if !line.ends_with('\n') {
         return Err(io::Error::other(
-            "the NATS server closed the connection, or sent an overlong line",
+            "the NATS server closed the connection, or sent a protocol line that is too long",
         ));
     }
     Ok(line.trim_end().to_owned())

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 
 /// Maximum number of response body bytes to read and discard. Draining the body lets the connection
 /// be reused.
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const DRAINED_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// An HTTP endpoint that receives messages as POST requests.
 pub struct Webhook {
@@ -62,7 +62,7 @@ impl Webhook {
             .map_err(|error| SendError::new(error.message_with_stage()))?;
         let status = response.status();
         drop(
-            Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+            Limited::new(response.into_body(), DRAINED_BODY_BYTES_MAX)
                 .collect()
                 .await,
         );

@@ -1,5 +1,6 @@
-//! Detects local hosts and addresses: those, such as loopback, that always refer to the machine
-//! that connects, or to its link. Through a proxy they would reach a different machine.
+//! Detects local host names and addresses, such as loopback and link-local addresses. Their meaning
+//! depends on the machine that connects, so a request through a proxy would reach a different
+//! machine.
 
 use hyper::Uri;
 use std::net::{IpAddr, Ipv6Addr};

@@ -22,15 +22,14 @@ use tower_service::Service;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// A failure to connect through a proxy. This error deliberately has no `source`, so that it is the
-/// innermost cause of the failed request. Only that cause is displayed, and it should name the
-/// proxy.
+/// A failure to connect through a proxy. A failed request displays only its innermost cause. This
+/// error deliberately has no `source`, so that the displayed message names the proxy.
 #[derive(Debug, thiserror::Error)]
 enum ProxyError {
     #[error("proxy {0} is not supported: its URL must start with http://")]
-    Scheme(Uri),
+    UnsupportedScheme(Uri),
     #[error("cannot connect through proxy {proxy}: {}", root_cause(&**error))]
-    Failed { proxy: Uri, error: BoxError },
+    ConnectFailed { proxy: Uri, error: BoxError },
 }
 
 pub(super) fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
@@ -47,6 +46,7 @@ pub(super) fn proxy_for(proxies: &Matcher, uri: &Uri) -> Option<Intercept> {
 #[derive(Clone)]
 pub(super) struct Connector {
     pub(super) proxies: Arc<Matcher>,
+    /// If set, the only addresses to connect to. The URL's host is then not resolved.
     pub(super) addresses: Option<Arc<[SocketAddr]>>,
     pub(super) connect_timeout: Option<Duration>,
 }
@@ -58,8 +58,9 @@ impl Connector {
             .filter(|_| !addresses.iter().any(|address| is_local(address.ip())))
     }
 
-    /// Whether a proxied request needs a `CONNECT` tunnel. Plain HTTP is forwarded instead, because
-    /// proxies usually allow tunnels to port 443 only.
+    /// Whether a proxied request needs a `CONNECT` tunnel. HTTPS and fixed `addresses` need one.
+    /// Other plain HTTP requests are forwarded, because proxies usually allow tunnels to port 443
+    /// only.
     pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
         self.addresses.is_some() || uri.scheme_str() == Some("https")
     }
@@ -100,7 +101,7 @@ impl Connector {
             });
         };
         if proxy.uri().scheme_str() != Some("http") {
-            return Err(ProxyError::Scheme(proxy.uri().clone()).into());
+            return Err(ProxyError::UnsupportedScheme(proxy.uri().clone()).into());
         }
         let is_forwarded = !self.needs_tunnel(&destination);
         let connect_result = if is_forwarded {
@@ -115,7 +116,7 @@ impl Connector {
             }
             tunnel.call(destination).await.map_err(BoxError::from)
         };
-        let io = connect_result.map_err(|error| ProxyError::Failed {
+        let io = connect_result.map_err(|error| ProxyError::ConnectFailed {
             proxy: proxy.uri().clone(),
             error,
         })?;

@@ -38,8 +38,8 @@ pub struct Options<'a> {
     /// PEM certificates that replace the system's roots.
     pub ca_file: Option<&'a Path>,
     /// If set, the client connects only to these addresses and does not resolve the URL's host.
-    /// With a proxy, the client requests a tunnel to the IP address instead of the host name.
-    /// Otherwise the proxy could resolve the name to an address that the caller has not checked.
+    /// With a proxy, the client requests a tunnel to the IP address. Given the host name, the proxy
+    /// could resolve it to an address that the caller has not checked.
     pub addresses: Option<Vec<SocketAddr>>,
     /// Total timeout for connecting, divided evenly among the host's addresses.
     pub connect_timeout: Option<Duration>,
@@ -59,7 +59,7 @@ where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    /// Creates a client, blocking while it reads the CA certificates. Connections are opened on
+    /// Creates a client. Blocks while reading the CA certificates. Connections are opened on
     /// demand.
     pub fn new(options: Options<'_>) -> Result<Self, TlsClientError> {
         Self::with_proxies(options, PROXIES.clone())
@@ -86,8 +86,8 @@ where
 
     /// Sends a request with an absolute URL.
     pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, RequestError> {
-        // Send proxy credentials only on forwarded requests. Inside a tunnel, the header would
-        // reveal the proxy's password to the destination server.
+        // Send proxy credentials only on requests that are not tunnelled. Inside a tunnel, the
+        // header would reveal the proxy's password to the destination server.
         if !self.connector.needs_tunnel(request.uri())
             && let Some(proxy) = self.connector.proxy_for(request.uri())
             && let Some(credentials) = proxy.basic_auth()
@@ -116,7 +116,10 @@ fn proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
     };
     let no_proxy = env_value("NO_PROXY");
     // `Matcher` applies `*` only to host names, not to IP addresses, so handle `*` here.
-    if no_proxy.split(',').any(|exception| exception.trim() == "*") {
+    if no_proxy
+        .split(',')
+        .any(|no_proxy_entry| no_proxy_entry.trim() == "*")
+    {
         return Matcher::builder().build();
     }
     Matcher::builder()

@@ -10,7 +10,7 @@ use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 
 /// The `Proxy-Authorization` value for `user:secret`, lowercased like the request heads that
 /// `respond` returns.
-const CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
+const PROXY_CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
 
 fn client(options: Options<'_>, env_vars: &[(&str, &str)]) -> HttpClient {
     let read_env = |name: &str| {
@@ -56,15 +56,15 @@ async fn get(client: &HttpClient, url: &str) -> Result<u16, RequestError> {
 
 #[tokio::test]
 async fn https_is_tunnelled_and_verified_end_to_end() {
-    let identity = rcgen::generate_simple_self_signed(["service.invalid".to_owned()]).unwrap();
+    let certified_key = rcgen::generate_simple_self_signed(["service.invalid".to_owned()]).unwrap();
     let ca_file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&ca_file, identity.cert.pem()).unwrap();
-    let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+    std::fs::write(&ca_file, certified_key.cert.pem()).unwrap();
+    let key = PrivatePkcs8KeyDer::from(certified_key.signing_key.serialize_der());
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![identity.cert.der().clone()], key.into());
+        .with_single_cert(vec![certified_key.cert.der().clone()], key.into());
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let (proxy, proxy_url) = listen().await;
     let client = client(
@@ -87,7 +87,7 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
     assert_eq!(status.unwrap(), 204);
     assert!(
         connect_head.starts_with("connect service.invalid:443 ")
-            && connect_head.contains(CREDENTIALS),
+            && connect_head.contains(PROXY_CREDENTIALS),
         "{connect_head}"
     );
     assert!(
@@ -112,7 +112,7 @@ async fn http_is_forwarded_with_an_absolute_url() {
     );
     assert_eq!(status.unwrap(), 204);
     assert!(
-        head.starts_with("get http://service.invalid/a?b ") && head.contains(CREDENTIALS),
+        head.starts_with("get http://service.invalid/a?b ") && head.contains(PROXY_CREDENTIALS),
         "{head}"
     );
 }
@@ -147,8 +147,8 @@ async fn tunnel_is_requested_to_pinned_address() {
         connector.proxy_for(&uri).is_none(),
         "a host that resolved to loopback must bypass the proxy"
     );
-    // This test can listen only on loopback, which bypasses the proxy, so select the proxy
-    // explicitly.
+    // The mock server listens on loopback, which normally bypasses the proxy. Select the proxy
+    // explicitly to test the tunnel.
     let selected_proxy = connector.proxies.intercept(&uri);
     let (head, stream) = tokio::join!(
         serve_one_request(&proxy, "200 OK"),
@@ -188,15 +188,15 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
 /// This test opens no connection.
 #[test]
 fn no_proxy_entries_and_local_hosts_are_not_proxied() {
-    let is_proxied = |exceptions: &str, host: &str| {
+    let is_proxied = |no_proxy: &str, host: &str| {
         let proxies = proxy_matcher(|name| match name {
             "HTTPS_PROXY" => Some("proxy.invalid:3128".to_owned()),
-            "NO_PROXY" => Some(exceptions.to_owned()),
+            "NO_PROXY" => Some(no_proxy.to_owned()),
             _ => None,
         });
         connector::proxy_for(&proxies, &format!("https://{host}/").parse().unwrap()).is_some()
     };
-    let exceptions = "corp.invalid, 192.0.2.0/24";
+    let no_proxy = "corp.invalid, 192.0.2.0/24";
     for host in [
         "service.invalid",
         "notcorp.invalid",
@@ -204,12 +204,12 @@ fn no_proxy_entries_and_local_hosts_are_not_proxied() {
         "203.0.113.1",
     ] {
         assert!(
-            is_proxied(exceptions, host) && !is_proxied("*", host),
+            is_proxied(no_proxy, host) && !is_proxied("*", host),
             "{host}"
         );
     }
     for host in ["corp.invalid", "vault.corp.invalid", "192.0.2.7"] {
-        assert!(!is_proxied(exceptions, host), "{host}");
+        assert!(!is_proxied(no_proxy, host), "{host}");
     }
     for host in [
         "LocalHost.",

@@ -95,7 +95,10 @@ export interface Cluster {
   leases: { gateway: string; silent_ms: number | null }[];
   events: Record<string, { waiting: number; dropped: number; error: string }>;
   encryption_keys: KmsKey[];
-  /** 0 means never; null if the metadata leader is too old to report it. */
+  /**
+   * How long a node may be down before it is marked out. 0 means never. Null if the metadata leader runs a release that
+   * does not report this setting.
+   */
   node_out_after_ms: number | null;
   /** Ids of nodes with disks that are waiting to be added. */
   waiting: number[];
@@ -148,15 +151,15 @@ export interface Usage {
 export interface Bucket {
   name: string;
   created_ms: number;
-  /** Null unless the user owns the bucket or may see the cluster. */
+  /** Null unless the user owns the bucket or has `tenfour:GetCluster`. */
   usage: Usage | null;
 }
 
 export interface Permissions {
   actions: string[];
-  /** Prefixes in which the user may do more than in the requested one. */
+  /** Prefixes under which the user has more permissions than under the requested prefix. */
   prefixes?: string[];
-  /** ARNs for notification rules. */
+  /** ARNs of the event targets that notification rules can name. */
   event_targets?: string[];
 }
 
@@ -227,7 +230,7 @@ export const getPermissions = (scope: PermissionScope) =>
 export const getHistory = async (seconds: number, signal?: AbortSignal): Promise<HistoryPoint[]> =>
   (await admin<{ points: HistoryPoint[] }>(`history?seconds=${seconds}`, undefined, signal)).points;
 
-/** The gateway examines 2,000 buckets per request, and a cluster has at most a million. */
+/** Enough pages to scan all buckets: the gateway examines 2,000 per request, and a cluster has at most a million. */
 const EMPTY_PAGES_MAX = 500;
 
 /** The buckets that the user may use. Skips empty pages. */
@@ -257,7 +260,7 @@ export async function updateNode(
 const runCommand = (name: string, options: Record<string, string> = {}) =>
   admin<unknown>(`commands/admin/${name}`, options);
 
-/** `null` removes a limit. */
+/** Sets a bucket's quota. Passing `null` for `bytes` or `objects` removes that limit. */
 export const setQuota = (bucket: string, bytes: number | null, objects: number | null) =>
   runCommand("quota/set", { bucket, bytes: String(bytes ?? "none"), objects: String(objects ?? "none") });
 

@@ -1,6 +1,6 @@
-// Round tick values for the axes of charts.
+// Chooses round numbers for the ticks of chart axes.
 
-/** Ticks from 0 to at least `max`. With `isBinary`, they are round in KiB, MiB and so on. */
+/** Ticks from 0 to at least `max`. With `isBinary`, the ticks are round numbers of KiB, MiB and so on. */
 export function valueTicks(max: number, isBinary = false): number[] {
   const unit = isBinary ? 1024 ** Math.max(0, Math.floor(Math.log2(max) / 10)) : 1;
   const minStep = max / unit / 4;
@@ -13,7 +13,7 @@ export function valueTicks(max: number, isBinary = false): number[] {
 
 const STEP_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880, 5760];
 
-/** At most `count` times between `startMs` and `endMs` that are round in the given time zone. */
+/** At most `count` ticks between `startMs` and `endMs`, aligned to round clock times in the given time zone. */
 export function timeTicks(startMs: number, endMs: number, count: number, zoneOffsetMs: number): number[] {
   const stepMs = (STEP_MINUTES.find((minutes) => (endMs - startMs) / (minutes * 60_000) < count) ?? 10_080) * 60_000;
   const ticks = [];

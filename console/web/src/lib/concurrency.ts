@@ -1,9 +1,12 @@
 // Runs many requests, a few at a time.
 
-/** Browsers open six connections per host, and the page needs some for itself. */
+/** Browsers open six connections per host, and the page needs some of them for its other requests. */
 const CONCURRENCY = 4;
 
-/** After an error, starts no further work, waits for the running work, and throws the first error. */
+/**
+ * Runs `work` on each item. After an error, starts no further items, waits for those in progress, and throws the first
+ * error.
+ */
 export async function forEachConcurrently<T>(items: T[], work: (item: T) => Promise<void>): Promise<void> {
   const remaining = items.values();
   const errors: unknown[] = [];

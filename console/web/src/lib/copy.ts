@@ -8,7 +8,7 @@ import { s3 } from "./request.ts";
 import { type Entry, KEYS_MAX, listAll, listObjects, s3Xml } from "./s3.ts";
 import { parseXml } from "./xml.ts";
 
-/** CopyObject keeps metadata and tags, but takes these from the request. */
+/** Headers that CopyObject takes from the request instead of the source object. It does copy metadata and tags. */
 const NOT_COPIED = [
   "x-amz-server-side-encryption",
   "x-amz-server-side-encryption-aws-kms-key-id",
@@ -18,13 +18,13 @@ const NOT_COPIED = [
 
 /** S3's limit for CopyObject. */
 const COPY_BYTES_MAX = 5 * 2 ** 30;
-/** Larger jobs should not depend on a browser tab. */
+/** Maximum number of objects per copy. Larger jobs should not depend on a browser tab staying open. */
 const OBJECTS_MAX = 10_000;
 
 /** Whether the request was rejected and had no effect. */
 const isRejection = (error: unknown): boolean => error instanceof ApiError && !error.isRetryable;
 
-/** The version's ACL as request headers; none if it is private. */
+/** The version's ACL as `x-amz-grant-*` request headers. Empty if the version is private. */
 async function grantsOf(bucket: string, key: string, versionId: string): Promise<Record<string, string>> {
   const acl = await s3Xml({ bucket, key, query: { acl: "", versionId } });
   const grants = acl.child("AccessControlList").children("Grant");
@@ -40,7 +40,7 @@ async function grantsOf(bucket: string, key: string, versionId: string): Promise
   return headers;
 }
 
-/** The headers that copy exactly this object, with its encryption and storage class. */
+/** CopyObject headers that pin the source by its ETag, and preserve its encryption and storage class. */
 async function copyHeaders(bucket: string, key: string, versionId?: string): Promise<Record<string, string>> {
   const source = await s3({ method: "HEAD", bucket, key, query: { versionId } }).catch((error: unknown) => {
     if (!(error instanceof ApiError && error.status === 400 && error.code === "400")) throw error;
@@ -60,7 +60,10 @@ async function copyObject(bucket: string, key: string, headers: Record<string, s
   if (parseXml(text).name === "Error") throw parseError(500, text);
 }
 
-/** If the ACL cannot be read or set, the new version is private. If its encryption cannot be kept, the restore fails. */
+/**
+ * Copies an old version to make it current. If the ACL cannot be read or set, the new version is private. If the old
+ * version's encryption cannot be preserved, the restore fails.
+ */
 export async function restore(bucket: string, key: string, versionId: string): Promise<{ hasAcl: boolean }> {
   const headers = await copyHeaders(bucket, key, versionId);
   try {
@@ -108,8 +111,8 @@ export async function planCopy(
 }
 
 /**
- * Overwrites only the keys in `replaceable`. A move deletes each source after its copy, unless the source has changed
- * in the meantime. Stops at the first error.
+ * Runs a copy or a move. Overwrites only the keys in `replaceable`. A move deletes each source after its copy, unless
+ * the source has changed in the meantime. Stops at the first error.
  */
 export async function runCopy(
   { sourceBucket, destinationBucket, objects }: CopyPlan,
@@ -122,8 +125,8 @@ export async function runCopy(
       const headers = await copyHeaders(sourceBucket, source);
       if (!replaceable.has(destination)) headers["if-none-match"] = "*";
       await copyObject(destinationBucket, destination, headers);
-      const isUnchanged = { "if-match": headers["x-amz-copy-source-if-match"] ?? "" };
-      if (isMove) await s3({ method: "DELETE", bucket: sourceBucket, key: source, headers: isUnchanged });
+      const ifUnchangedHeaders = { "if-match": headers["x-amz-copy-source-if-match"] ?? "" };
+      if (isMove) await s3({ method: "DELETE", bucket: sourceBucket, key: source, headers: ifUnchangedHeaders });
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       const reason = error.isPreconditionFailed

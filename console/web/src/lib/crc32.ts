@@ -1,21 +1,21 @@
-// CRC-32 of uploads, which the gateway verifies. Uses slicing-by-8 so that it is not the bottleneck.
+// CRC-32 of uploads, which the gateway verifies. Uses slicing-by-8 so that the checksum does not limit upload speed.
 import { base64 } from "./encode.ts";
 
 const CHUNK_BYTES = 4 << 20;
 
 const tables: Uint32Array[] = Array.from({ length: 8 }, () => new Uint32Array(256));
-const at = (table: number, index: number): number => tables[table]?.[index] ?? 0;
+const tableEntry = (table: number, index: number): number => tables[table]?.[index] ?? 0;
 for (let index = 0; index < 256; index++) {
   let value = index;
   for (let bit = 0; bit < 8; bit++) value = value & 1 ? (value >>> 1) ^ 0xedb88320 : value >>> 1;
-  const first = tables[0];
-  if (first) first[index] = value >>> 0;
+  const firstTable = tables[0];
+  if (firstTable) firstTable[index] = value >>> 0;
 }
 for (let table = 1; table < 8; table++) {
   for (let index = 0; index < 256; index++) {
-    const previous = at(table - 1, index);
+    const previous = tableEntry(table - 1, index);
     const row = tables[table];
-    if (row) row[index] = (previous >>> 8) ^ at(0, previous & 0xff);
+    if (row) row[index] = (previous >>> 8) ^ tableEntry(0, previous & 0xff);
   }
 }
 const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
@@ -29,7 +29,7 @@ const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
   Uint32Array,
 ];
 
-/** Continues from `previous`, the CRC of the preceding bytes. */
+/** Computes the CRC-32 of `bytes`, continuing from `previous`, the CRC of the preceding bytes. */
 export function crc32(bytes: Uint8Array, previous = 0): number {
   let crc = ~previous;
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);

@@ -1,6 +1,6 @@
 // A minimal CSV parser for previews.
 
-/** Picks the candidate that occurs most often in the first line. */
+/** Picks the delimiter that occurs most often in the first line. */
 function detectDelimiter(text: string): string {
   const line = text.slice(0, text.indexOf("\n") + 1 || text.length);
   const candidates = [",", ";", "\t", "|"];
@@ -8,7 +8,10 @@ function detectDelimiter(text: string): string {
   return candidates[counts.indexOf(Math.max(...counts))] ?? ",";
 }
 
-/** Quoted fields may contain delimiters, quotes and newlines. A truncated last row is dropped. */
+/**
+ * Parses up to `limit` rows. Quoted fields may contain delimiters, quotes and newlines. If `isTruncated`, an
+ * unterminated last row is dropped.
+ */
 export function parseCsv(text: string, limit: number, isTruncated = false): string[][] {
   const delimiter = detectDelimiter(text);
   const rows: string[][] = [];

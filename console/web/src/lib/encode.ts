@@ -17,7 +17,7 @@ export function s3Path(bucket?: string, key?: string): string {
   return key === undefined ? `/${bucket}` : `/${bucket}/${key.split("/").map(uriEncode).join("/")}`;
 }
 
-/** Browsers remove `.` and `..` path segments however they are encoded, so they cannot request such keys. */
+/** Whether a browser can request this key. Browsers remove `.` and `..` path segments, even if percent-encoded. */
 export function isAddressable(key: string): boolean {
   return !key.split("/").some((part) => part === "." || part === "..");
 }
@@ -35,19 +35,19 @@ export function base64(bytes: Uint8Array): string {
 
 const ENTITIES: Record<string, string> = { "&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "'": "&#39;" };
 
-/** Safe for XML and HTML, in text and in quoted attributes. */
+/** Escapes text for use in XML or HTML, as element content or as a quoted attribute value. */
 export function escapeXml(text: string): string {
   return text.replace(/[&<>"']/g, (char) => ENTITIES[char] ?? char).replaceAll("\r", "&#13;");
 }
 
-/** An XML element with text; nothing if the text is empty. */
+/** An XML element that contains `text`, or the empty string if `text` is empty. */
 export const xmlText = (name: string, text: string): string => (text ? `<${name}>${escapeXml(text)}</${name}>` : "");
 
-/** An XML element with children, which are XML already; nothing if they are all empty. */
+/** An XML element that contains the already serialized `children`, or the empty string if all are empty. */
 export const xmlGroup = (name: string, ...children: string[]): string =>
   children.some(Boolean) ? `<${name}>${children.join("")}</${name}>` : "";
 
-/** The folder that contains a key or a folder: empty, or ending with a slash. */
+/** The prefix of the folder that contains an object or a subfolder. It is either empty or ends with a slash. */
 export const parentFolder = (key: string): string => key.replace(/[^/]*\/?$/, "");
 
 /** Quotes a word for a command that people paste into a shell. */

@@ -6,7 +6,7 @@ export class ApiError extends Error {
     readonly code: string,
     message: string,
     readonly status = 0,
-    /** The option that overrides this error when the request is repeated, such as `force`. */
+    /** The option, such as `force`, with which the request can be repeated to skip the failed check. */
     readonly overriddenBy?: string,
   ) {
     super(message);

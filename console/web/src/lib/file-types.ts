@@ -2,7 +2,7 @@
 
 type PreviewKind = "image" | "video" | "audio" | "text";
 
-/** Uses the content type, or the extension if the type is generic. */
+/** Chooses the preview by content type, or by file extension if the content type is generic. */
 export function previewKind(type: string, key: string): PreviewKind {
   const isGenericType = !type || /octet-stream|x-www-form-urlencoded/.test(type);
   const extension = key.split(".").pop()?.toLowerCase() ?? "";
@@ -16,9 +16,9 @@ export function previewKind(type: string, key: string): PreviewKind {
 /** Decodes UTF-8, or returns undefined for binary data. If `isTruncated`, the last character may be incomplete. */
 export function decodeText(bytes: Uint8Array, isTruncated: boolean): string | undefined {
   if (bytes.includes(0)) return undefined;
-  for (let trimmed = 0; trimmed < (isTruncated ? 4 : 1); trimmed++) {
+  for (let trimmedBytes = 0; trimmedBytes < (isTruncated ? 4 : 1); trimmedBytes++) {
     try {
-      return new TextDecoder("utf-8", { fatal: true }).decode(bytes.subarray(0, bytes.length - trimmed));
+      return new TextDecoder("utf-8", { fatal: true }).decode(bytes.subarray(0, bytes.length - trimmedBytes));
     } catch {
       // Retry with one byte less: a character has up to four bytes.
     }

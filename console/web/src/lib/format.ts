@@ -18,7 +18,7 @@ export const formatCount = (value: number): string => value.toLocaleString("en-U
 export const pluralize = (value: number, singular: string, plural = `${singular}s`): string =>
   `${formatCount(value)} ${value === 1 ? singular : plural}`;
 
-/** Rounds up, so that estimates are not too optimistic. */
+/** Formats a duration, rounding up so that estimates are not too optimistic. */
 export function formatDuration(seconds: number): string {
   if (seconds < 90) return pluralize(Math.max(1, Math.ceil(seconds)), "second");
   if (seconds < 5400) return pluralize(Math.ceil(seconds / 60), "minute");
@@ -45,11 +45,11 @@ const isKnown = (date: Date | undefined): date is Date => date !== undefined && 
 export const formatDateTime = (date: Date | undefined): string =>
   isKnown(date) ? date.toLocaleString("en-GB", { ...DAY, ...MINUTE }) : "–";
 
-/** Includes seconds, to tell versions apart. */
+/** Formats a date and time with seconds, so that object versions can be told apart. */
 export const formatTimestamp = (date: Date | undefined): string =>
   isKnown(date) ? date.toLocaleString("en-GB", { ...DAY, ...MINUTE, second: "2-digit" }) : "–";
 
-/** Includes the weekday and omits the year. */
+/** Formats an expiry time with the weekday and without the year. */
 export const formatExpiry = (date: Date): string =>
   date.toLocaleString("en-GB", { weekday: "long", day: "numeric", month: "long", ...MINUTE });
 

@@ -5,8 +5,8 @@ import { callQueryApi, getSignInKeys, rethrowAndCheckSession } from "./session.t
 import type { XmlNode } from "./xml.ts";
 
 /**
- * IAM rejects a user's session credentials, which could otherwise create keys that outlive the session. Requests are
- * signed with the long-term key; this error means that it is no longer in memory.
+ * Thrown when the long-term key is no longer in memory. IAM requests must be signed with that key. IAM rejects a user's
+ * session credentials, because they could otherwise create keys that outlive the session.
  */
 export class SecretKeyRequired extends ApiError {
   constructor() {
@@ -51,7 +51,7 @@ const parseEntity = (kind: EntityKind, node: XmlNode): Entity => ({
 
 const nameParameter = ({ kind, name }: EntityRef) => ({ [`${kind}Name`]: name });
 
-/** IAM percent-encodes policy documents. */
+/** Decodes and pretty-prints a policy document, which IAM returns percent-encoded. */
 const formatDocument = (text: string): string =>
   JSON.stringify(JSON.parse(text.startsWith("%") ? decodeURIComponent(text) : text), null, 2);
 
@@ -72,7 +72,7 @@ export async function listEntities(
   );
 }
 
-/** A role needs a `trustPolicy`. */
+/** Creates a user, a group or a role. A role needs a `trustPolicy`. */
 export const createEntity = (entity: EntityRef, trustPolicy?: string) =>
   iam(`Create${entity.kind}`, {
     ...nameParameter(entity),
@@ -183,10 +183,10 @@ export const putInlinePolicy = (entity: EntityRef, policy: string, text: string)
 export const deleteInlinePolicy = (entity: EntityRef, policy: string) =>
   iam(`Delete${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policy });
 
-/** A group with more members has to be deleted in several attempts. */
+/** Maximum number of members that one call of `deleteEntity` removes. Deleting a larger group takes several calls. */
 const REMOVED_MEMBERS_MAX = 10_000;
 
-/** IAM requires keys, policies and group memberships to be removed first. */
+/** Deletes an entity, after removing its keys, policies and group memberships as IAM requires. */
 export async function deleteEntity(entity: EntityRef): Promise<void> {
   const { kind, name } = entity;
   if (kind === "User") {

@@ -10,18 +10,21 @@ export interface Rate {
   total: number;
 }
 
-/** Falls back to the plain GET and PUT counters if the gateway has no per-operation statistics. */
+/** Statistics per S3 operation. Falls back to the total GET and PUT counters if the gateway reports none. */
 function requestStats({ requests, counters }: Traffic): NonNullable<Traffic["requests"]> {
   const seconds = { mean: null, p50: null, p99: null };
   const fallback = [
     { operation: "GetObject", status: "2xx", count: counters.gets ?? 0, seconds },
     { operation: "PutObject", status: "2xx", count: counters.puts ?? 0, seconds },
   ];
-  // These two cover the admin API, health checks, IAM and STS, and thereby the console's own polling.
+  // Exclude `Other` and `Iam`. They count the admin API, health checks, IAM and STS, including the console's polling.
   return (requests ?? fallback).filter(({ operation }) => operation !== "Other" && operation !== "Iam");
 }
 
-/** Rates by operation, busiest first. Without a comparable earlier sample, averages since the gateway started. */
+/**
+ * Rates by operation, busiest first. If there is no earlier sample from the same process, the rates are averages since
+ * the gateway started.
+ */
 export function requestRates(before: Traffic | undefined, after: Traffic): Rate[] {
   const isSameProcess = before && before.gateway === after.gateway && before.uptime_seconds < after.uptime_seconds;
   const seconds = isSameProcess ? after.uptime_seconds - before.uptime_seconds : after.uptime_seconds;

@@ -3,7 +3,7 @@ import { Store } from "./store.ts";
 
 export interface Route {
   page: string;
-  /** The bucket, the key and so on. Untrusted input: never render it as markup. */
+  /** The page's parameters, such as the bucket and the key. Untrusted input: never render it as markup. */
   params: Record<string, string>;
 }
 

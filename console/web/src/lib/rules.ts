@@ -1,5 +1,6 @@
-// Bucket settings that are lists of rules: lifecycle, CORS and event notifications. Each type holds everything that the
-// server stores, so that saving one rule does not change the others. Numbers are kept as text, and empty means unset.
+// Bucket settings that are lists of rules: lifecycle, CORS and event notifications. Each rule type has every field that
+// the server stores, so that saving one rule does not change the other rules. Numbers are kept as text, and empty means
+// unset.
 import { escapeXml, xmlGroup, xmlText } from "./encode.ts";
 import { ApiError } from "./errors.ts";
 import { s3 } from "./request.ts";
@@ -12,7 +13,7 @@ export interface RuleFormat<Rule> {
   rootElement: string;
   ruleElement: string;
   parse: (node: XmlNode) => Rule;
-  /** The children of the rule's element. */
+  /** Returns the serialized child elements of the rule's XML element. */
   serialize: (rule: Rule) => string[];
 }
 
@@ -21,8 +22,8 @@ export async function getRules<Rule>(bucket: string, format: RuleFormat<Rule>): 
 }
 
 /**
- * Adds, replaces or removes a rule. S3 can only store all rules at once, so they are read again first, to keep changes
- * that were made since the page was loaded.
+ * Adds, replaces or removes a rule. S3 replaces the whole list of rules at once. This function therefore fetches the
+ * current list first, to preserve changes made since the page was loaded.
  */
 export async function changeRule<Rule>(
   bucket: string,
@@ -42,7 +43,7 @@ export async function changeRule<Rule>(
     return;
   }
   const elements = rules.map((rule) => xmlGroup(format.ruleElement, ...format.serialize(rule)));
-  // A failing target of another rule must not prevent a removal.
+  // Skip target validation when removing a rule, so that another rule's unreachable target cannot block the removal.
   const headers = isNotification && !after ? { "x-amz-skip-destination-validation": "true" } : {};
   await putXml({ bucket, query }, `<${format.rootElement}>${elements.join("")}</${format.rootElement}>`, headers);
 }
@@ -91,7 +92,8 @@ export const LIFECYCLE: RuleFormat<LifecycleRule> = {
   serialize: (rule) => {
     const conditions = [
       xmlText("Prefix", rule.prefix),
-      // A tag without a name is sent too, and rejected: dropping it would make the rule delete more than intended.
+      // Send even unnamed tags, so that the server rejects the rule. Without the tag, the rule would delete more
+      // objects than intended.
       ...rule.tags.map(([key, value]) => `<Tag><Key>${escapeXml(key)}</Key><Value>${escapeXml(value)}</Value></Tag>`),
       xmlText("ObjectSizeGreaterThan", rule.largerThan),
       xmlText("ObjectSizeLessThan", rule.smallerThan),
@@ -106,7 +108,8 @@ export const LIFECYCLE: RuleFormat<LifecycleRule> = {
       xmlText("ID", rule.id),
       xmlText("Status", rule.isEnabled ? "Enabled" : "Disabled"),
       `<Filter>${conditions.length > 1 ? xmlGroup("And", ...conditions) : conditions.join("")}</Filter>`,
-      // S3 stores a rule whose only action is `false`, so such a rule has to survive a change of the others.
+      // S3 accepts a rule whose only action is `ExpiredObjectDeleteMarker=false`. Write that action back, so that the
+      // rule stays valid when another rule is changed.
       xmlGroup("Expiration", ...expiration) ||
         (hasOtherActions ? "" : xmlGroup("Expiration", xmlText("ExpiredObjectDeleteMarker", "false"))),
       xmlGroup(

@@ -6,13 +6,13 @@ import { ApiError } from "./errors.ts";
 import { type ApiRequest, s3 } from "./request.ts";
 import { parseXml, type XmlNode } from "./xml.ts";
 
-/** One page of a listing, with the continuation token of the next. */
+/** One page of a listing, with the continuation token for the next page. */
 export interface Page<T> {
   items: T[];
   next?: string | undefined;
 }
 
-/** A folder, an object, or a version of one. */
+/** A folder, an object, or an object version. */
 export interface Entry {
   key: string;
   isFolder: boolean;
@@ -77,7 +77,7 @@ export async function listObjects(options: ListOptions): Promise<Page<Entry>> {
   };
 }
 
-/** The continuation token is the key marker and the version id marker, as a JSON array. */
+/** Lists object versions. The continuation token is a JSON array of the key marker and the version id marker. */
 export async function listVersions(options: ListOptions): Promise<Page<Entry>> {
   const [key, version] = options.token ? (JSON.parse(options.token) as [string, string]) : [];
   const query = {
@@ -108,7 +108,7 @@ export async function listVersions(options: ListOptions): Promise<Page<Entry>> {
   };
 }
 
-/** The first `limit` items of a listing. `next` is set if there are more. */
+/** Loads pages until there are at least `limit` items or the listing ends. `next` is set if more items remain. */
 export async function listAll<T>(
   load: (token: string | undefined) => Promise<Page<T>>,
   limit: number,
@@ -165,9 +165,9 @@ const isXmlSafe = (key: string): boolean => !/[\u0000-\u0008\u000b\u000c\u000e-\
 
 /** Deletes up to `KEYS_MAX` objects or versions. */
 export async function deleteObjects(bucket: string, entries: Pick<Entry, "key" | "version">[]): Promise<void> {
-  const individual = entries.filter(({ key }) => !isXmlSafe(key) && isAddressable(key));
-  for (const { key, version } of individual) await s3({ method: "DELETE", bucket, key, query: { versionId: version } });
-  const batch = entries.filter((entry) => !individual.includes(entry));
+  const xmlUnsafe = entries.filter(({ key }) => !isXmlSafe(key) && isAddressable(key));
+  for (const { key, version } of xmlUnsafe) await s3({ method: "DELETE", bucket, key, query: { versionId: version } });
+  const batch = entries.filter((entry) => !xmlUnsafe.includes(entry));
   if (!batch.length) return;
   const elements = batch.map(({ key, version }) => {
     const id = version ? `<VersionId>${escapeXml(version)}</VersionId>` : "";
@@ -230,7 +230,7 @@ export async function putTags(
   await putXml(resource, `<Tagging><TagSet>${set.join("")}</TagSet></Tagging>`);
 }
 
-/** Writes an XML subresource of a bucket or an object. S3 requires a checksum for these. */
+/** Writes an XML subresource of a bucket or an object. S3 requires a checksum on such requests. */
 export async function putXml(
   resource: { bucket: string; key?: string; query: Record<string, string> },
   body: string,

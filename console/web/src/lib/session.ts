@@ -18,7 +18,7 @@ export interface Session {
 /** Information that the gateway provides without authentication. */
 export interface SignInInfo {
   region: string;
-  /** The public S3 endpoint. Other people may not be able to reach the console's port. */
+  /** The public S3 endpoint. Share links use it, because their recipients may be unable to reach the console's port. */
   s3: { port: number; tls: boolean };
   providers: { name: string; url: string; role_arn: string }[];
 }
@@ -38,16 +38,19 @@ export const signInInfo = new Store<SignInInfo | undefined>(undefined);
 let signInKeys: Keys | undefined;
 /** The gateway's clock minus the local clock. */
 let clockOffsetMs = 0;
-let renewing: Promise<void> | undefined;
+let pendingRenewal: Promise<void> | undefined;
 
 export const now = (): Date => new Date(Date.now() + clockOffsetMs);
 
-/** Also measures the clock offset: signatures use the gateway's time, since the local clock may be wrong. */
+/**
+ * Fetches the sign-in information and measures the clock offset. Signatures use the gateway's time, since the local
+ * clock may be wrong.
+ */
 export async function loadSignInInfo(): Promise<void> {
   const response = await fetchGateway("sign-in", {});
   if (!response.ok) throw parseError(response.status, await response.text());
-  const difference = Date.parse(response.headers.get("date") ?? "") - Date.now();
-  if (Math.abs(difference) > 30_000) clockOffsetMs = difference;
+  const measuredOffsetMs = Date.parse(response.headers.get("date") ?? "") - Date.now();
+  if (Math.abs(measuredOffsetMs) > 30_000) clockOffsetMs = measuredOffsetMs;
   signInInfo.value = (await response.json()) as SignInInfo;
 }
 
@@ -143,13 +146,13 @@ export async function signInWithToken(token: string, role: string): Promise<void
   setSession({ ...issued, region, accessKey: issued.keys.accessKey });
 }
 
-/** Restores the secret key after a page reload, and starts a new session with it. */
+/** Starts a new session with the secret key that the user entered again after a page reload. */
 export async function unlock(secretKey: string): Promise<void> {
-  const active = session.value;
-  if (!active) return;
-  const keys = { accessKey: active.accessKey, secretKey };
+  const activeSession = session.value;
+  if (!activeSession) return;
+  const keys = { accessKey: activeSession.accessKey, secretKey };
   try {
-    await startSession(keys, active.region);
+    await startSession(keys, activeSession.region);
     signInKeys = keys;
   } catch (error) {
     throw explainSignInError(error);
@@ -162,16 +165,18 @@ export async function unlock(secretKey: string): Promise<void> {
 export const getSignInKeys = (): Keys | undefined =>
   signInKeys ?? (session.value?.keys.accessKey === session.value?.accessKey ? session.value?.keys : undefined);
 
-/** The session that signs requests. Renews it if it expires soon and the long-term key is in memory. */
+/**
+ * Returns the session that signs requests. Renews the session if it expires soon and the long-term key is in memory.
+ */
 export async function currentSession(): Promise<Session> {
-  const active = session.value;
-  if (!active) throw new ApiError("SignedOut", "You are signed out.", 403);
-  const remainingMs = (active.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
+  const activeSession = session.value;
+  if (!activeSession) throw new ApiError("SignedOut", "You are signed out.", 403);
+  const remainingMs = (activeSession.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
   if (remainingMs < RENEWAL_MARGIN_MS && signInKeys && !signInKeys.token) {
-    renewing ??= startSession(signInKeys, active.region).finally(() => {
-      renewing = undefined;
+    pendingRenewal ??= startSession(signInKeys, activeSession.region).finally(() => {
+      pendingRenewal = undefined;
     });
-    await renewing.catch(rethrowAndCheckSession);
+    await pendingRenewal.catch(rethrowAndCheckSession);
   } else if (remainingMs <= 0) {
     clearSession("Your session has expired. Sign in again to continue.");
   }
@@ -183,7 +188,7 @@ export async function currentSession(): Promise<Session> {
 const CREDENTIAL_CHECK_INTERVAL_MS = 10_000;
 let lastCheckMs = 0;
 
-/** S3 reports a disabled key only as AccessDenied; STS returns the specific error. */
+/** Asks STS whether the credentials are still valid, because S3 reports a disabled key only as AccessDenied. */
 function checkCredentials(): void {
   const keys = session.value?.keys;
   if (!keys || Date.now() - lastCheckMs < CREDENTIAL_CHECK_INTERVAL_MS) return;

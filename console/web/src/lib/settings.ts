@@ -73,7 +73,7 @@ export async function setPublicAccessBlock(bucket: string, isBlocked: boolean): 
 }
 
 export interface Encryption {
-  /** Empty if the bucket has no default. */
+  /** Empty if the bucket has no default encryption. */
   algorithm: string;
   keyId: string;
   usesBucketKey: boolean;
@@ -82,10 +82,10 @@ export interface Encryption {
 
 export async function getEncryption(bucket: string): Promise<Encryption> {
   const rule = (await getSetting(bucket, "encryption")).child("Rule");
-  const byDefault = rule.child("ApplyServerSideEncryptionByDefault");
+  const defaultEncryption = rule.child("ApplyServerSideEncryptionByDefault");
   return {
-    algorithm: byDefault.text("SSEAlgorithm"),
-    keyId: byDefault.text("KMSMasterKeyID"),
+    algorithm: defaultEncryption.text("SSEAlgorithm"),
+    keyId: defaultEncryption.text("KMSMasterKeyID"),
     usesBucketKey: rule.text("BucketKeyEnabled") === "true",
     blocksCustomerKeys: rule.child("BlockedEncryptionTypes").text("EncryptionType") === "SSE-C",
   };
@@ -133,7 +133,7 @@ export async function getObjectLock(bucket: string): Promise<ObjectLock> {
   };
 }
 
-/** Also enables object lock, which cannot be undone. */
+/** Sets the default retention. This also enables object lock, which cannot be undone. */
 export async function setObjectLock(bucket: string, { mode, period, unit }: ObjectLock): Promise<void> {
   const rule = mode && xmlGroup("Rule", xmlGroup("DefaultRetention", xmlText("Mode", mode), xmlText(unit, period)));
   const body = xmlGroup("ObjectLockConfiguration", xmlText("ObjectLockEnabled", "Enabled"), rule);

@@ -9,7 +9,7 @@ export interface SharedFile {
   url: string;
 }
 
-/** Matches earlier share pages, so that new ones can leave them out. */
+/** Matches the keys of share pages, so that a new share page does not list earlier ones. */
 const SHARE_PAGE_NAME = /(^|\/)shared until \d{4}-\d\d-\d\d \d\d\.\d\d\.html$/;
 export const isSharePage = (key: string): boolean => SHARE_PAGE_NAME.test(key);
 

@@ -1,5 +1,5 @@
-// AWS Signature Version 4. Avoids WebCrypto, which exists only on secure origins: consoles are also opened at addresses
-// like http://10.0.0.7:9001.
+// AWS Signature Version 4. Avoids WebCrypto, which is available only on secure origins, because the console is also
+// opened at addresses like http://10.0.0.7:9001.
 import { hmac } from "@noble/hashes/hmac.js";
 import { sha256 } from "@noble/hashes/sha2.js";
 import { hex, uriEncode, utf8 } from "./encode.ts";
@@ -36,7 +36,7 @@ export const sha256Hex = (text: string): string => hex(sha256(utf8(text)));
 
 const amzDate = (now: Date): string => now.toISOString().replace(/[-:]|\.\d+/g, "");
 
-/** The last signing key: a share page needs thousands of signatures with the same one. */
+/** Caches the last signing key, because a share page needs thousands of signatures with the same key. */
 let cachedKey: { cacheKey: string; key: Uint8Array } | undefined;
 
 function signingKey({ keys, region, service }: Scope, date: string): Uint8Array {
@@ -50,9 +50,9 @@ function signingKey({ keys, region, service }: Scope, date: string): Uint8Array 
 
 export function canonicalQuery(query: [string, string][]): string {
   const pairs = query.map(([name, value]) => [uriEncode(name), uriEncode(value)] as const);
-  const order = (a: string, b: string) => (a < b ? -1 : a > b ? 1 : 0);
+  const compare = (a: string, b: string) => (a < b ? -1 : a > b ? 1 : 0);
   return pairs
-    .sort((a, b) => order(a[0], b[0]) || order(a[1], b[1]))
+    .sort((a, b) => compare(a[0], b[0]) || compare(a[1], b[1]))
     .map(([name, value]) => `${name}=${value}`)
     .join("&");
 }
@@ -60,7 +60,7 @@ export function canonicalQuery(query: [string, string][]): string {
 function signature(scope: Scope, request: Signable, headers: [string, string][], payload: string): string {
   const timestamp = amzDate(scope.now);
   const date = timestamp.slice(0, 8);
-  const canonical = [
+  const canonicalRequest = [
     request.method,
     request.path,
     canonicalQuery(request.query),
@@ -69,7 +69,7 @@ function signature(scope: Scope, request: Signable, headers: [string, string][],
     headers.map(([name]) => name).join(";"),
     payload,
   ].join("\n");
-  const text = `AWS4-HMAC-SHA256\n${timestamp}\n${date}/${scope.region}/${scope.service}/aws4_request\n${sha256Hex(canonical)}`;
+  const text = `AWS4-HMAC-SHA256\n${timestamp}\n${date}/${scope.region}/${scope.service}/aws4_request\n${sha256Hex(canonicalRequest)}`;
   return hex(hmac(sha256, signingKey(scope, date), utf8(text)));
 }
 

@@ -7,7 +7,10 @@ export interface Sort {
 
 export const BY_NAME: Sort = { column: "name", isDescending: false };
 
-/** Stable. Rows without a value, such as folders among files, come first in either direction. */
+/**
+ * Sorts rows, keeping the order of equal ones. Rows without a value, such as folders among files, come first in either
+ * direction.
+ */
 export function sortRows<T>(
   rows: T[],
   sort: Sort,

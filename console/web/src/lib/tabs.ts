@@ -1,4 +1,5 @@
-// Shares one session among a browser's tabs. A new tab requests it from the others; signing out applies to all.
+// Shares one session among a browser's tabs. A new tab requests the session from the other tabs. Signing out applies to
+// all tabs.
 import { clearSession, type Session, session, setSession } from "./session.ts";
 
 type Message = { sessionRequest: true } | { session: Session } | { signedOut: true };

@@ -13,7 +13,7 @@ const MIB = 1 << 20;
 const PART_BYTES = 16 * MIB;
 const PARTS_MAX = 10_000;
 const MAX_ATTEMPTS = 5;
-/** Across all files. Browsers open six connections per host, and the page needs some for itself. */
+/** Limit across all files. Browsers open six connections per host, and the page needs some for its other requests. */
 const MAX_CONCURRENT_REQUESTS = 4;
 
 export interface UploadedPart {
@@ -22,7 +22,9 @@ export interface UploadedPart {
   crc: string;
 }
 
-/** The state needed to resume a multipart upload, even in a later visit if the same file is selected again. */
+/**
+ * The state needed to resume a multipart upload, even after a page reload, once the user selects the same file again.
+ */
 export interface MultipartState {
   id: string;
   partBytes: number;
@@ -34,7 +36,7 @@ export interface Job {
   key: string;
   file: File;
   signal: AbortSignal;
-  /** If not set, the upload fails if the key exists. */
+  /** Whether to replace an existing object. If false, the upload fails when the key exists. */
   mayOverwrite: boolean;
   /** The state left by an earlier, failed attempt. */
   progress?: MultipartState | undefined;
@@ -43,15 +45,15 @@ export interface Job {
 }
 
 let freeSlots = MAX_CONCURRENT_REQUESTS;
-const queue: (() => void)[] = [];
+const slotWaiters: (() => void)[] = [];
 
 async function withSlot<T>(work: () => Promise<T>): Promise<T> {
   if (freeSlots > 0) freeSlots--;
-  else await new Promise<void>((resolve) => queue.push(resolve));
+  else await new Promise<void>((resolve) => slotWaiters.push(resolve));
   try {
     return await work();
   } finally {
-    const next = queue.shift();
+    const next = slotWaiters.shift();
     if (next) next();
     else freeSlots++;
   }
@@ -67,12 +69,12 @@ async function sendOnce(
   const { method, url, headers } = await signS3Request({ ...apiRequest, body });
   return new Promise((resolve, reject) => {
     const request = new XMLHttpRequest();
-    const stop = () => request.abort();
-    signal.addEventListener("abort", stop, { once: true });
+    const abortRequest = () => request.abort();
+    signal.addEventListener("abort", abortRequest, { once: true });
     request.open(method, url);
     for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
     request.upload.onprogress = (event) => onProgress(event.loaded);
-    request.onloadend = () => signal.removeEventListener("abort", stop);
+    request.onloadend = () => signal.removeEventListener("abort", abortRequest);
     request.onabort = () => reject(new DOMException("cancelled", "AbortError"));
     request.onerror = () => reject(new ApiError("NetworkError", "The connection to the gateway was lost.", 0));
     request.onload = () => {
@@ -181,35 +183,35 @@ async function uploadInParts(job: Job): Promise<void> {
   const { bucket, key, file, signal } = job;
   job.progress ??= (await loadMultipartState(job)) ?? (await createMultipartUpload(job));
   const { id, partBytes, done } = job.progress;
-  const inFlight = new Map<number, number>();
+  const sentBytesByPart = new Map<number, number>();
   const sizeOf = (number: number) => Math.min(partBytes, file.size - (number - 1) * partBytes);
   const reportProgress = () => {
     const completedBytes = [...done.keys()].reduce((sum, number) => sum + sizeOf(number), 0);
-    job.onProgress([...inFlight.values()].reduce((sum, sent) => sum + sent, completedBytes));
+    job.onProgress([...sentBytesByPart.values()].reduce((sum, sent) => sum + sent, completedBytes));
   };
   reportProgress();
   const partNumbers = Array.from({ length: Math.ceil(file.size / partBytes) }, (_, index) => index + 1);
-  const pending = partNumbers.filter((number) => !done.has(number));
-  const part = async (number: number) => {
+  const pendingParts = partNumbers.filter((number) => !done.has(number));
+  const uploadPart = async (number: number) => {
     const bytes = file.slice((number - 1) * partBytes, (number - 1) * partBytes + sizeOf(number));
     const crc = await readChecksum(bytes);
     const query = { partNumber: String(number), uploadId: id };
     const apiRequest = { method: "PUT", bucket, key, query, headers: { "x-amz-checksum-crc32": crc } };
     const response = await sendWithRetries(apiRequest, bytes, signal, (sent) => {
-      inFlight.set(number, Math.min(sent, bytes.size));
+      sentBytesByPart.set(number, Math.min(sent, bytes.size));
       reportProgress();
     });
-    inFlight.delete(number);
+    sentBytesByPart.delete(number);
     done.set(number, { number, etag: response.get("etag") ?? "", crc });
     reportProgress();
   };
   let failure: unknown;
   const worker = async () => {
-    for (let number = pending.shift(); number !== undefined && !failure; number = pending.shift()) {
+    for (let number = pendingParts.shift(); number !== undefined && !failure; number = pendingParts.shift()) {
       const next = number;
-      await withSlot(() => part(next)).catch((error: unknown) => {
+      await withSlot(() => uploadPart(next)).catch((error: unknown) => {
         failure ??= error;
-        inFlight.delete(next);
+        sentBytesByPart.delete(next);
       });
     }
   };

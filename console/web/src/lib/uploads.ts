@@ -14,13 +14,13 @@ export interface Upload {
   sent: number;
   error: string;
   mayOverwrite: boolean;
-  /** Whether it failed because the key exists. */
+  /** Whether the upload failed because the key exists. */
   hasConflict?: boolean;
   controller: AbortController;
   progress?: MultipartState | undefined;
 }
 
-/** The requests of these files share the slots in transfer.ts. */
+/** Files uploaded at once. Together they are also subject to `MAX_CONCURRENT_REQUESTS` in transfer.ts. */
 const MAX_CONCURRENT_FILES = 4;
 /** Limits re-rendering to a rate that people can read. */
 const NOTIFY_INTERVAL_MS = 200;
@@ -83,7 +83,7 @@ export interface SelectedFile {
   file: File;
 }
 
-/** Only the keys in `replaceable` may be overwritten. */
+/** Queues files for upload. Only the keys in `replaceable` may be overwritten. */
 export function enqueueUploads(bucket: string, prefix: string, files: SelectedFile[], replaceable: Set<string>): void {
   const added = files.map(({ path, file }): Upload => {
     const number = ++lastNumber;
@@ -105,7 +105,7 @@ export function enqueueUploads(bucket: string, prefix: string, files: SelectedFi
   startQueued();
 }
 
-/** Uploads the missing parts of a failed file. After a conflict, replaces the existing object. */
+/** Retries a failed upload, sending only the missing parts. After a conflict, replaces the existing object. */
 export function resume(upload: Upload): void {
   upload.mayOverwrite ||= Boolean(upload.hasConflict);
   upload.state = "waiting";
@@ -157,7 +157,7 @@ async function collectFiles(entry: FileSystemEntry): Promise<SelectedFile[]> {
 
 /** The files dropped on the page, including those in directories. */
 export async function droppedFiles(data: DataTransfer): Promise<SelectedFile[]> {
-  // The items become invalid at the first `await`.
+  // Read `data.items` now, because the browser invalidates it at the first `await`.
   const entries = [...data.items].map((item) => item.webkitGetAsEntry()).filter((entry) => entry !== null);
   if (!entries.length) return [...data.files].map((file) => ({ path: file.name, file }));
   return (await Promise.all(entries.map(collectFiles))).flat();

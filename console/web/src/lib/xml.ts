@@ -31,7 +31,8 @@ export class XmlNode {
 }
 
 export function parseXml(text: string): XmlNode {
-  // On invalid input, DOMParser creates a styled error document, which logs a Content Security Policy violation.
+  // Do not pass non-XML text to DOMParser: its error document has inline styles, which make the browser log a Content
+  // Security Policy violation.
   if (!text.startsWith("<")) return new XmlNode(undefined);
   const root = new DOMParser().parseFromString(text, "application/xml").documentElement;
   return new XmlNode(

@@ -1,4 +1,5 @@
-// Instructions for work that the console cannot do, with the commands and files of this cluster's deployment.
+// Instructions for tasks that the console cannot perform. The commands and file names match how this cluster is
+// deployed.
 import type { ComponentChildren } from "preact";
 import { type Deployment, type Disk, getDeployment, type Node, type Whoami } from "../lib/admin.ts";
 import { shellQuote } from "../lib/encode.ts";
@@ -9,7 +10,7 @@ const useDeployment = (): Deployment | undefined => useLoad(getDeployment, ["dep
 
 const Command = ({ children }: { children: ComponentChildren }) => <code class="command">{children}</code>;
 
-/** The chart names its pods RELEASE-ROLE-NUMBER, where a node's number is its id. */
+/** The Helm chart names pods RELEASE-ROLE-NUMBER. For a storage node, NUMBER is the node id. */
 const nodePod = (gatewayPod: string, node: Node): string => gatewayPod.replace(/gateway-\d+$/, `node-${node.id}`);
 const localName = (node: Node): string => `node-${String(node.id).padStart(2, "0")}`;
 
@@ -131,7 +132,7 @@ function JoinSteps({
   );
 }
 
-/** `replicaAddress` is that of a metadata replica that responds. */
+/** `replicaAddress` is the address of a reachable metadata replica. */
 export function AddNodeAdvice({ replicaAddress = "METADATA_HOST" }: { replicaAddress?: string | undefined }) {
   const deployment = useDeployment();
   if (!deployment) return null;

@@ -1,4 +1,4 @@
-// The layout around all pages, and the choice of page by route.
+// The layout that all pages share, and the mapping from routes to pages.
 import type { ComponentType } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 import { getPermissions, getWhoami, type Whoami } from "../lib/admin.ts";
@@ -61,17 +61,17 @@ const PAGES: Record<string, PageEntry> = {
 /** The menu entries that the user may use. */
 function menuFor(me: Whoami): { section: string; label: string; link: string }[] {
   const entry = (section: string, label: string, link = href(section)) => ({ section, label, link });
-  const seesCluster = isAllowed(me, "tenfour:GetCluster");
+  const canViewCluster = isAllowed(me, "tenfour:GetCluster");
   const [kind] = listableKinds(me);
   return [
-    seesCluster && entry("overview", "Overview"),
-    seesCluster && entry("hosts", "Hosts"),
-    seesCluster && entry("services", "Services"),
+    canViewCluster && entry("overview", "Overview"),
+    canViewCluster && entry("hosts", "Hosts"),
+    canViewCluster && entry("services", "Services"),
     entry("buckets", "Buckets"),
     kind
       ? entry("identities", "Identities", href(listPage(kind)))
       : managesOwnKeys(me) && entry("identities", "My access keys", entityHref({ kind: "User", name: me.user })),
-    seesCluster && entry("keys", "Encryption"),
+    canViewCluster && entry("keys", "Encryption"),
     isAllowed(me, "tenfour:GetAuditLog") && entry("requests", "Requests"),
   ].filter((item) => item !== false);
 }
@@ -81,7 +81,7 @@ export function App() {
   return signedIn ? <SignedIn key={signedIn.accessKey} /> : <SignIn />;
 }
 
-/** After a reload, the S3 endpoint and the clock offset have to be fetched again. */
+/** Loads the user's identity and permissions. After a page reload, also refetches the S3 endpoint and clock offset. */
 async function loadIdentity(): Promise<Whoami> {
   if (!signInInfo.value) await loadSignInInfo();
   const [me, { actions }] = await Promise.all([getWhoami(), getPermissions({})]);
@@ -109,9 +109,9 @@ function SignedIn() {
 function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
   const main = useRef<HTMLElement>(null);
   const entries = menuFor(me);
-  const requested = PAGES[currentRoute.page];
-  const isVisible = entries.some((entry) => entry.section === requested?.section);
-  const { component: Page, section } = (isVisible && requested) || (PAGES.buckets as PageEntry);
+  const requestedPage = PAGES[currentRoute.page];
+  const isVisible = entries.some((entry) => entry.section === requestedPage?.section);
+  const { component: Page, section } = (isVisible && requestedPage) || (PAGES.buckets as PageEntry);
   const label = entries.find((entry) => entry.section === section)?.label ?? "";
   useEffect(() => {
     document.title = `${currentRoute.params.name ?? currentRoute.params.key ?? currentRoute.params.bucket ?? label} – tenfour`;
@@ -147,7 +147,7 @@ function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
   );
 }
 
-/** Closes on Escape or on a click elsewhere. */
+/** The user's drop-down menu. It closes on Escape or on a click outside it. */
 function UserMenu({ me }: { me: Whoami }) {
   const ref = useRef<HTMLDetailsElement>(null);
   useEffect(() => {

@@ -12,9 +12,9 @@ pub(super) const PRODUCE_API_KEY: i16 = 0;
 pub(super) const METADATA_API_KEY: i16 = 3;
 pub(super) const API_VERSIONS_API_KEY: i16 = 18;
 
-/// Supported versions of the `Produce` request. From version 6 on, a broker that throttles a client
-/// responds immediately and delays that client's next request. In earlier versions, the broker
-/// delays the response.
+/// Supported versions of the `Produce` request. From version 6 on, a broker throttles a client by
+/// responding immediately and delaying the client's next request. In earlier versions, the broker
+/// delays the response instead.
 const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=7;
 /// Supported versions of the `Metadata` request. From version 4, the request can ask the broker not
 /// to create the topic automatically.
@@ -36,8 +36,8 @@ pub(super) struct TopicMetadata {
 
 pub(super) struct ProduceResponse {
     pub(super) error_code: i16,
-    /// How long to wait before the next request. Throttling does not indicate whether the record
-    /// was stored.
+    /// How long to wait before the next request. This is independent of `error_code`: a throttled
+    /// request may or may not have stored its record.
     pub(super) throttle_time: Duration,
 }
 
@@ -56,15 +56,15 @@ pub(super) fn frame(api_key: i16, version: i16, correlation_id: i32, body: &[u8]
 /// support.
 pub(super) fn decode_api_versions_response(mut body: Bytes) -> io::Result<ApiVersions> {
     check_error_code(body.try_get_i16()?)?;
-    let mut supported_versions = BTreeMap::new();
+    let mut broker_versions_by_api = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
-        supported_versions.insert(
+        broker_versions_by_api.insert(
             body.try_get_i16()?,
             body.try_get_i16()?..=body.try_get_i16()?,
         );
     }
     let newest_common_version = |api_key: i16, mut client_versions: RangeInclusive<i16>| {
-        let common_version = supported_versions
+        let common_version = broker_versions_by_api
             .get(&api_key)
             .and_then(|broker_versions| {
                 client_versions.rfind(|version| broker_versions.contains(version))
@@ -81,7 +81,7 @@ pub(super) fn decode_api_versions_response(mut body: Bytes) -> io::Result<ApiVer
 
 pub(super) fn encode_metadata_request(version: i16, topic: &str) -> Vec<u8> {
     let mut body = Vec::new();
-    body.put_i32(1);
+    body.put_i32(1); // topic count
     put_string(&mut body, topic);
     if version >= 4 {
         body.put_u8(0); // allow_auto_topic_creation
@@ -119,11 +119,13 @@ pub(super) fn decode_metadata_response(
     }
     body.try_get_i32()?; // controller_id
     for _ in 0..body.try_get_i32()? {
-        let (error_code, name) = (body.try_get_i16()?, read_string(&mut body)?);
+        let (error_code, topic_name) = (body.try_get_i16()?, read_string(&mut body)?);
         body.try_get_u8()?; // is_internal
         let mut leaders = BTreeMap::new();
         for _ in 0..body.try_get_i32()? {
-            body.try_get_i16()?; // Partition error code. Ignored, because a relevant error also shows as a missing leader.
+            // Ignore the partition's error code. If the error prevents writes, the partition also
+            // has no leader.
+            body.try_get_i16()?;
             leaders.insert(body.try_get_i32()?, body.try_get_i32()?);
             for _list in ["replica_nodes", "isr_nodes"] {
                 for _ in 0..body.try_get_i32()? {
@@ -131,19 +133,22 @@ pub(super) fn decode_metadata_response(
                 }
             }
         }
-        if name == topic {
+        if topic_name == topic {
             check_error_code(error_code).map_err(|error| {
                 io::Error::other(format!(
-                    "cannot get the metadata of topic {topic:?}: {error}"
+                    "cannot get the metadata of the Kafka topic {topic:?}: {error}"
                 ))
             })?;
             return Ok(TopicMetadata { brokers, leaders });
         }
     }
-    Err(io::Error::other(format!("there is no topic {topic:?}")))
+    Err(io::Error::other(format!(
+        "the Kafka topic {topic:?} does not exist"
+    )))
 }
 
-/// Encodes a `Produce` request that all in-sync replicas must acknowledge within `timeout`.
+/// Encodes a `Produce` request with `acks=all`: all in-sync replicas must acknowledge the batch
+/// within `timeout`.
 pub(super) fn encode_produce_request(
     topic: &str,
     partition: i32,
@@ -154,9 +159,9 @@ pub(super) fn encode_produce_request(
     body.put_i16(-1); // transactional_id
     body.put_i16(-1); // acks
     body.put_i32(i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX));
-    body.put_i32(1);
+    body.put_i32(1); // topic count
     put_string(&mut body, topic);
-    body.put_i32(1);
+    body.put_i32(1); // partition count
     body.put_i32(partition);
     body.put_i32(batch.len() as i32);
     body.put_slice(batch);
@@ -194,7 +199,7 @@ pub(super) fn encode_record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -
     let mut record = vec![0; 3]; // attributes, timestamp delta, offset delta
     put_varint_bytes(&mut record, key);
     put_varint_bytes(&mut record, value);
-    record.put_u8(0); // headers
+    record.put_u8(0); // header count
 
     let mut batch_body = Vec::new();
     batch_body.put_i16(0); // attributes
@@ -204,7 +209,7 @@ pub(super) fn encode_record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -
     batch_body.put_i64(-1); // producer id
     batch_body.put_i16(-1); // producer epoch
     batch_body.put_i32(-1); // base sequence
-    batch_body.put_i32(1);
+    batch_body.put_i32(1); // record count
     put_varint_bytes(&mut batch_body, &record);
 
     let mut batch = Vec::new();
