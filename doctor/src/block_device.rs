@@ -3,8 +3,8 @@
 use super::root::HostRoot;
 use tenfour_daemon::mounts::Mount;
 
-/// Returns the disk and partition that back `mount`, or `None` if it is not backed by a single
-/// disk.
+/// Returns the disk and partition that back `mount`, or `None` if the mount is not backed by a
+/// single disk.
 pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
     let partition_dir = root
         .path(format!("sys/dev/block/{}", mount.device))
@@ -27,7 +27,8 @@ pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
 pub struct BlockDevice {
     /// The device name, such as `sda`.
     pub name: String,
-    /// The sysfs directory of the mounted partition.
+    /// The sysfs directory of the mounted partition, or of the disk if the mount uses the whole
+    /// disk.
     pub partition: HostRoot,
     /// The sysfs directory of the whole disk.
     pub device: HostRoot,

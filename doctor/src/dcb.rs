@@ -23,7 +23,8 @@ const IEEE_8021QAZ_APP_SEL_DSCP: u8 = 5;
 /// Size of `nlmsghdr`, which is followed by `dcbmsg`.
 const NETLINK_HEADER_BYTES: usize = 16;
 const DCB_HEADER_BYTES: usize = 4;
-/// Timeout for the netlink response. Only a safeguard, since the kernel responds immediately.
+/// Timeout for the netlink response. This is only a safeguard, since the kernel responds
+/// immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The DCB settings and counters of an interface.
@@ -53,10 +54,10 @@ pub fn query_traffic_classes(interface: &str) -> io::Result<TrafficClasses> {
 }
 
 fn encode_request(interface: &str) -> Vec<u8> {
-    let c_name = [interface.as_bytes(), &[0]].concat();
+    let nul_terminated_name = [interface.as_bytes(), &[0]].concat();
     let mut message = vec![0; NETLINK_HEADER_BYTES];
     message.extend([0, DCB_CMD_IEEE_GET, 0, 0]);
-    message.extend(encode_attribute(DCB_ATTR_IFNAME, &c_name));
+    message.extend(encode_attribute(DCB_ATTR_IFNAME, &nul_terminated_name));
     let length = message.len() as u32;
     message[..4].copy_from_slice(&length.to_ne_bytes());
     message[4..6].copy_from_slice(&RTM_GETDCB.to_ne_bytes());
@@ -85,25 +86,26 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
         )
     };
     let message_type = read_u16_at(response, 4).ok_or_else(malformed_error)?;
-    let rest = response
+    let message_body = response
         .get(NETLINK_HEADER_BYTES..)
         .ok_or_else(malformed_error)?;
     if message_type == NLMSG_ERROR {
-        let code = rest
+        let code = message_body
             .first_chunk()
             .map(|code| i32::from_ne_bytes(*code))
             .ok_or_else(malformed_error)?;
         return Err(io::Error::from_raw_os_error(-code));
     }
-    let payload = rest
+    let payload = message_body
         .get(DCB_HEADER_BYTES..)
         .filter(|_| message_type == RTM_GETDCB)
         .ok_or_else(malformed_error)?;
     let mut classes = TrafficClasses::default();
-    for (_, ieee_attributes) in parse_attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE)
+    for (_, ieee_attributes) in
+        parse_attributes(payload).filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE)
     {
-        for (kind, value) in parse_attributes(ieee_attributes) {
-            match kind {
+        for (attribute_type, value) in parse_attributes(ieee_attributes) {
+            match attribute_type {
                 DCB_ATTR_IEEE_PFC => parse_pfc(value, &mut classes).ok_or_else(malformed_error)?,
                 DCB_ATTR_IEEE_APP_TABLE => parse_app_table(value, &mut classes),
                 _ => {}
@@ -129,7 +131,9 @@ fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
 
 /// Parses `struct dcb_app` entries: selector, priority and protocol (here the DSCP value).
 fn parse_app_table(table: &[u8], classes: &mut TrafficClasses) {
-    for (_, entry) in parse_attributes(table).filter(|(kind, _)| *kind == DCB_ATTR_IEEE_APP) {
+    for (_, entry) in
+        parse_attributes(table).filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE_APP)
+    {
         if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) =
             (entry, read_u16_at(entry, 2))
         {
@@ -144,11 +148,12 @@ fn read_u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
 
 fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
-        let (length, kind) = (usize::from(read_u16_at(bytes, 0)?), read_u16_at(bytes, 2)?);
+        let (length, attribute_type) =
+            (usize::from(read_u16_at(bytes, 0)?), read_u16_at(bytes, 2)?);
         let value = bytes.get(4..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         // The top two bits of the type are encoding flags.
-        Some((kind & 0x3fff, value))
+        Some((attribute_type & 0x3fff, value))
     })
 }
 
@@ -156,9 +161,9 @@ fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 mod tests {
     use super::*;
 
-    fn build_response(kind: u16, payload: &[u8]) -> Vec<u8> {
+    fn build_response(message_type: u16, payload: &[u8]) -> Vec<u8> {
         let mut message = vec![0; NETLINK_HEADER_BYTES];
-        message[4..6].copy_from_slice(&kind.to_ne_bytes());
+        message[4..6].copy_from_slice(&message_type.to_ne_bytes());
         [message, payload.to_vec()].concat()
     }
 
@@ -188,8 +193,8 @@ mod tests {
             (Some(8), (7, 9))
         );
         assert_eq!(classes.dscp_to_priority, BTreeMap::from([(26, 3)]));
-        for end in 0..payload.len() {
-            let _ = parse_response(&build_response(RTM_GETDCB, &payload[..end]));
+        for truncated_len in 0..payload.len() {
+            let _ = parse_response(&build_response(RTM_GETDCB, &payload[..truncated_len]));
         }
     }
 

@@ -7,8 +7,8 @@ pub fn ports(root: &HostRoot) -> Vec<RdmaPort> {
     tenfour_rdma::list_ports(&root.path(""))
 }
 
-/// Sysfs files of a correctly configured card at 10.0.0.4. Tests override single files to inject
-/// faults.
+/// The sysfs files of a correctly configured RDMA NIC with the address 10.0.0.4. Tests override
+/// individual files to inject faults.
 #[cfg(test)]
 pub const HEALTHY_CARD_FILES: &[(&str, &str)] = &[
     ("sys/class/infiniband_verbs/abi_version", "6"),

@@ -17,11 +17,11 @@ impl Process {
     /// Returns the systemd system service (not a user service) that the process belongs to, if any.
     pub fn service(&self, root: &HostRoot) -> Option<String> {
         let cgroup_text = root.read_text(format!("proc/{}/cgroup", self.pid))?;
-        let cgroups = cgroup_text
+        let system_cgroup_lines = cgroup_text
             .lines()
             .filter(|line| line.contains("/system.slice/"));
-        let services = cgroups.filter_map(|line| line.rsplit('/').next());
-        services
+        let unit_names = system_cgroup_lines.filter_map(|line| line.rsplit('/').next());
+        unit_names
             .map(str::to_owned)
             .find(|name| name.ends_with(".service"))
     }
@@ -38,12 +38,12 @@ pub fn list_processes(root: &HostRoot) -> Vec<Process> {
         let cmdline = root
             .read_text(format!("proc/{pid}/cmdline"))
             .unwrap_or_default();
-        let mut words = cmdline.split('\0');
-        let program = words
+        let mut arguments = cmdline.split('\0');
+        let program = arguments
             .next()
             .and_then(|path| Path::new(path).file_name())
             .unwrap_or_default();
-        let role = words
+        let role = arguments
             .next()
             .filter(|_| program == "tenfour")
             .map(str::to_owned);
@@ -52,7 +52,7 @@ pub fn list_processes(root: &HostRoot) -> Vec<Process> {
     pids.filter_map(read_process).collect()
 }
 
-/// Returns the process that has the socket with this inode open.
+/// Returns the process that owns the socket with this inode number.
 pub fn find_socket_owner(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
     let socket_link_target = format!("socket:[{inode}]");
     let owns_socket = |process: &&Process| {

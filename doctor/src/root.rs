@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 pub struct HostRoot(PathBuf);
 
 impl HostRoot {
-    /// `dir` is `/`, or in tests a directory that stands in for it.
+    /// `dir` is `/` for the real host, or a directory of fixture files in tests.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self(dir.into())
     }
@@ -58,8 +58,8 @@ impl HostRoot {
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     }
 
-    /// Returns a value from `/proc/meminfo`: in bytes if it is given in kB, and otherwise unchanged
-    /// (a page count).
+    /// Returns a value from `/proc/meminfo`. Values in kB are converted to bytes. Page counts are
+    /// returned unchanged.
     pub fn read_meminfo(&self, name: &str) -> Option<u64> {
         let text = self.read_text("proc/meminfo")?;
         let line = text

@@ -2,8 +2,9 @@
 //!
 //! The usable capacity is less than the total free space. A stripe has one shard on each of 14
 //! nodes, so the nodes with the least free space set the limit. As nodes fill up, new stripes are
-//! spread over the remaining nodes and tolerate fewer node failures. Once their tolerance would
-//! fall below [`min_node_tolerance`], PUTs are rejected even if some nodes still have space.
+//! spread over the remaining nodes and tolerate fewer node failures. Once the tolerance of new
+//! stripes would fall below [`min_node_tolerance`], PUTs are rejected even if some nodes still have
+//! space.
 
 use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
@@ -30,13 +31,13 @@ pub fn free_capacity(free_bytes: &[u64], shape: Shape) -> FreeCapacity {
     )
 }
 
-/// Like `free_capacity`, given the free bytes of each disk of each node. In small clusters a few
-/// full disks can stop writes although every node has free space, because stripes must also meet
-/// the [minimum disk failure tolerance](Tolerance::floor).
+/// Like `free_capacity`, but takes the free bytes of each disk, grouped by node. In small clusters
+/// a few full disks can stop writes although every node has free space, because stripes must also
+/// meet the [minimum disk failure tolerance](Tolerance::floor).
 pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapacity {
-    let total_free = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
+    let node_free_bytes = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
     let node_estimate = free_capacity(
-        &free_bytes.iter().map(total_free).collect::<Vec<_>>(),
+        &free_bytes.iter().map(node_free_bytes).collect::<Vec<_>>(),
         shape,
     );
     let max_tolerance =
@@ -44,25 +45,25 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
     if max_tolerance.disks == max_tolerance.nodes {
         return node_estimate;
     }
-    let floor = max_tolerance.floor();
+    let min_tolerance = max_tolerance.floor();
     let disk_estimate = capacity_for_tolerances(
         &free_bytes.concat(),
         shape,
         max_tolerance.disks,
-        floor.disks,
+        min_tolerance.disks,
     );
     // The node estimate ignores the limit on a stripe's shards per disk, and the disk estimate
     // ignores the limit per node. Check both limits together, since the disks with free space may
     // all be in one node.
-    let fits = |shard_bytes: u64| {
-        let bytes_for = |shards: usize| shard_bytes.saturating_mul(shards as u64);
+    let fits = |bytes_per_shard: u64| {
+        let bytes_for = |shards: usize| bytes_per_shard.saturating_mul(shards as u64);
         let usable_node_bytes = |disk_free_bytes: &Vec<u64>| {
             let usable_disk_bytes = disk_free_bytes
                 .iter()
-                .map(|free_bytes| bytes_for(floor.max_shards_per_disk()).min(*free_bytes));
+                .map(|free_bytes| bytes_for(min_tolerance.max_shards_per_disk()).min(*free_bytes));
             usable_disk_bytes
                 .fold(0, u64::saturating_add)
-                .min(bytes_for(floor.max_shards_per_node()))
+                .min(bytes_for(min_tolerance.max_shards_per_node()))
         };
         free_bytes
             .iter()
@@ -98,18 +99,20 @@ fn capacity_for_tolerances(
     {
         free_capacity.shard_bytes = free_capacity
             .shard_bytes
-            .saturating_add(fill(&mut remaining, shape));
+            .saturating_add(fill_with_stripes(&mut remaining, shape));
         if tolerance_with_even_spread(remaining.len(), shape) >= max_tolerance {
             free_capacity.full_tolerance_bytes = free_capacity.shard_bytes;
         }
-        // The last domain is now full. With a domain for every shard, `fill` stops only when
-        // fewer than that have space left.
+        // Drop the last domain, which is now full. If there were at least as many domains as
+        // shards, `fill_with_stripes` continued until fewer domains than shards had space, so drop all the full
+        // ones.
         remaining.truncate((remaining.len() - 1).min(shape.total_shards() - 1));
     }
     free_capacity
 }
 
-/// Returns the number of shards of a stripe that each node gets, and how many nodes get one more.
+/// For an evenly spread stripe, returns the minimum number of shards per node, and the number of
+/// nodes that get one extra shard.
 fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
     (
         (shape.total_shards() / node_count) as u64,
@@ -117,19 +120,21 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
     )
 }
 
-/// Fills the nodes with stripes spread over all of them (or one for each shard), and returns the bytes
-/// used. `remaining` holds each node's free bytes, sorted in descending order before and after.
-fn fill(remaining: &mut [u64], shape: Shape) -> u64 {
+/// Stores as many evenly spread stripes as fit, and returns the bytes used. Each stripe spans all
+/// nodes, or one node per shard if there are more nodes than shards. `remaining` holds each node's
+/// free bytes. It must be sorted in descending order, and is sorted again on return.
+fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     let (base_shards, nodes_with_extra) = shards_per_node(remaining.len(), shape);
-    let (max_free_bytes, min_free) = (
+    let (max_free_bytes, min_free_bytes) = (
         remaining.first().copied().unwrap_or(0),
         remaining.last().copied().unwrap_or(0),
     );
-    let total = remaining
+    let total_free_bytes = remaining
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
-    // Every node stores `base_shards` shards of each stripe, and may store one extra. This returns
-    // the bytes that a node can store as extra shards while keeping `water_level` bytes free.
+    // Every node stores `base_shards` shards of each stripe, and may store one extra. This closure
+    // returns the bytes that a node can store as extra shards while keeping `water_level` bytes
+    // free.
     let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, water_level: u64| {
         u128::from(
             free_bytes
@@ -145,8 +150,8 @@ fn fill(remaining: &mut [u64], shape: Shape) -> u64 {
             .sum::<u128>()
             >= u128::from(bytes_per_shard) * u128::from(nodes_with_extra)
     };
-    let bytes_per_shard_max = (total / shape.total_shards() as u64)
-        .min(min_free.checked_div(base_shards).unwrap_or(u64::MAX));
+    let bytes_per_shard_max = (total_free_bytes / shape.total_shards() as u64)
+        .min(min_free_bytes.checked_div(base_shards).unwrap_or(u64::MAX));
     let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
         fits(bytes_per_shard, 0)
     });
@@ -301,8 +306,8 @@ mod tests {
 
         #[test]
         fn estimate_matches_simulated_fill(free in prop::collection::vec(200u64..2000, 1..30)) {
-            let (estimated, stored_stripes) = (free_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
-            prop_assert!(estimated.abs_diff(stored_stripes) <= 20 + stored_stripes / 50, "{} stripes estimated, {} stored", estimated, stored_stripes);
+            let (estimated_stripes, stored_stripes) = (free_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
+            prop_assert!(estimated_stripes.abs_diff(stored_stripes) <= 20 + stored_stripes / 50, "{} stripes estimated, {} stored", estimated_stripes, stored_stripes);
         }
     }
 }

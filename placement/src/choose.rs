@@ -45,9 +45,9 @@ impl ClusterMap {
         best_group.map(|(_, group)| group)
     }
 
-    /// For a stripe placed on `disks`, returns the shards that exceed their node's even share.
-    /// Moving them elsewhere spreads the stripe as evenly as possible over the nodes with free
-    /// space. Such shards exist while slots are still moving to new nodes.
+    /// For a stripe placed on `disks`, returns the excess shards of nodes that hold more than an
+    /// even share. Moving those shards elsewhere spreads the stripe as evenly as possible over the
+    /// nodes with free space. Such shards exist while slots are still moving to new nodes.
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -76,12 +76,12 @@ impl ClusterMap {
             .clamp(1, total_shards);
         let mut shards_per_node: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
         shards_per_node.sort_by_key(|shards| Reverse(shards.len()));
-        let fair_share =
+        let even_share =
             |rank: usize| total_shards / node_count + usize::from(rank < total_shards % node_count);
         shards_per_node
             .into_iter()
             .enumerate()
-            .flat_map(|(rank, shards)| shards.into_iter().skip(fair_share(rank)))
+            .flat_map(|(rank, shards)| shards.into_iter().skip(even_share(rank)))
             .collect()
     }
 
@@ -91,8 +91,8 @@ impl ClusterMap {
     /// proportion to the disk's weight times its `free_fraction`.
     ///
     /// A disk for which `free_fraction` returns 0 is never chosen. Returns `None` if no disk is
-    /// available. `other_disks` may include disks that are not known to hold a shard; the nodes of
-    /// those disks are also avoided if possible.
+    /// available. `other_disks` may include disks that only possibly hold a shard. Their nodes are
+    /// also avoided if possible.
     pub fn substitutes(
         &self,
         other_disks: &[DiskId],
@@ -113,8 +113,8 @@ impl ClusterMap {
         };
         let weighted_locations = self.disks.iter().filter_map(|(&id, disk)| {
             let location = locate_disk(id, disk)?;
-            let share = u64::from(disk.weight.max(1)).saturating_mul(free_fraction(id));
-            (share > 0).then_some((location, share))
+            let selection_weight = u64::from(disk.weight.max(1)).saturating_mul(free_fraction(id));
+            (selection_weight > 0).then_some((location, selection_weight))
         });
         let weighted_locations: Vec<(Location<'_>, u64)> = weighted_locations.collect();
         let used_locations = other_disks
@@ -174,7 +174,7 @@ fn pick_least_crowded<'a>(
 ) -> Option<Location<'a>> {
     let mut tied_candidates: Vec<(Location<'a>, u64)> = Vec::new();
     let mut min_crowding = None;
-    for &(location, share) in weighted_locations {
+    for &(location, selection_weight) in weighted_locations {
         let crowding = location.crowding(used_locations);
         if min_crowding.is_some_and(|min_crowding| crowding > min_crowding) {
             continue;
@@ -183,17 +183,19 @@ fn pick_least_crowded<'a>(
             min_crowding = Some(crowding);
             tied_candidates.clear();
         }
-        tied_candidates.push((location, share));
+        tied_candidates.push((location, selection_weight));
     }
-    let total_share = tied_candidates
+    let total_weight = tied_candidates
         .iter()
-        .fold(0, |total: u64, (_, share)| total.saturating_add(*share));
-    let mut random_offset = seed.checked_rem(total_share)?;
-    for (location, share) in tied_candidates {
-        if random_offset < share {
+        .fold(0, |total: u64, (_, selection_weight)| {
+            total.saturating_add(*selection_weight)
+        });
+    let mut random_offset = seed.checked_rem(total_weight)?;
+    for (location, selection_weight) in tied_candidates {
+        if random_offset < selection_weight {
             return Some(location);
         }
-        random_offset -= share;
+        random_offset -= selection_weight;
     }
     None
 }

@@ -42,13 +42,15 @@ struct ChangedSlot {
 pub enum DeltaError {
     /// The delta starts at a different epoch.
     EpochMismatch,
-    /// The result is not the later map, so the delta was computed from a different base map.
+    /// The result does not match the later map, for example because the delta was computed from a
+    /// different base map.
     ChecksumMismatch,
 }
 
 impl MapDelta {
-    /// Computes the delta from `old` to `new`. It cannot express a change of `node_losses`, and then
-    /// fails to apply.
+    /// Computes the delta from `old_map` to `new_map`. A delta cannot express a change of
+    /// `node_losses`. If the maps differ in that field, applying the delta fails with
+    /// `ChecksumMismatch`.
     pub fn between(old_map: &ClusterMap, new_map: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();
         for (group_index, new_group) in new_map.groups.iter().enumerate() {
@@ -122,12 +124,12 @@ impl MapDelta {
         if group_count.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
             return Err(DeltaError::ChecksumMismatch);
         }
-        let vacant_slot = || Slot {
+        let placeholder_slot = || Slot {
             disk: DiskId(0),
             sources: Vec::new(),
         };
         map.groups.resize_with(group_count, || PlacementGroup {
-            slots: std::array::from_fn(|_| vacant_slot()),
+            slots: std::array::from_fn(|_| placeholder_slot()),
         });
         for ChangedSlot { group, index, slot } in &self.slots {
             let placement_group: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
@@ -172,13 +174,14 @@ fn apply_entry_changes<K: Ord + Copy, V: Clone>(
 /// Checksums the encoded map.
 fn checksum(map: &ClusterMap) -> u64 {
     let bytes: Vec<u8> = map.to_bytes();
-    let (words, rest) = bytes.as_chunks::<8>();
-    let last_word: [u8; 8] = std::array::from_fn(|index| rest.get(index).copied().unwrap_or(0));
+    let (words, tail_bytes) = bytes.as_chunks::<8>();
+    let last_word: [u8; 8] =
+        std::array::from_fn(|index| tail_bytes.get(index).copied().unwrap_or(0));
     let words = words
         .iter()
         .chain([&last_word])
         .map(|word| u64::from_le_bytes(*word));
-    words.fold(bytes.len() as u64, |sum, word| mix(&[sum, word]))
+    words.fold(bytes.len() as u64, |hash, word| mix(&[hash, word]))
 }
 
 #[cfg(test)]
@@ -224,14 +227,14 @@ mod tests {
 
     #[test]
     fn node_down_delta_is_small() {
-        let old = cluster(40);
+        let old_map = cluster(40);
         let mut new_map = ClusterMap {
             epoch: Epoch(6),
-            ..old.clone()
+            ..old_map.clone()
         };
         new_map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
-        let delta = MapDelta::between(&old, &new_map);
-        assert_eq!(delta.apply(&old).as_ref(), Ok(&new_map));
+        let delta = MapDelta::between(&old_map, &new_map);
+        assert_eq!(delta.apply(&old_map).as_ref(), Ok(&new_map));
         assert!(delta.slots.is_empty() && delta.disks.is_empty() && delta.nodes.len() == 1);
         let mut later_map = ClusterMap {
             epoch: Epoch(9),
@@ -244,7 +247,7 @@ mod tests {
         let next_delta = MapDelta::between(&new_map, &later_map);
         assert_eq!(next_delta.slots.len(), 1);
         assert_eq!(
-            MapDelta::apply_all([&delta, &next_delta], &old),
+            MapDelta::apply_all([&delta, &next_delta], &old_map),
             Ok(later_map)
         );
         assert_eq!(
@@ -255,21 +258,21 @@ mod tests {
 
     #[test]
     fn wrong_base_map_is_detected() {
-        let old = cluster(20);
+        let old_map = cluster(20);
         let mut new_map = ClusterMap {
             epoch: Epoch(6),
-            ..old.clone()
+            ..old_map.clone()
         };
         new_map.nodes.remove(&NodeId(3));
-        let delta = MapDelta::between(&old, &new_map);
+        let delta = MapDelta::between(&old_map, &new_map);
         assert_eq!(delta.apply(&new_map), Err(DeltaError::EpochMismatch));
-        let mut different_base = old.clone();
+        let mut different_base = old_map.clone();
         different_base.disks.get_mut(&DiskId(4)).unwrap().weight += 1;
         assert_eq!(
             delta.apply(&different_base),
             Err(DeltaError::ChecksumMismatch)
         );
-        let mut different_base = old.clone();
+        let mut different_base = old_map.clone();
         different_base.groups.truncate(10);
         assert_eq!(
             delta.apply(&different_base),
@@ -280,7 +283,7 @@ mod tests {
             ..delta
         };
         assert_eq!(
-            oversized_delta.apply(&old),
+            oversized_delta.apply(&old_map),
             Err(DeltaError::ChecksumMismatch)
         );
     }

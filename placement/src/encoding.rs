@@ -1,7 +1,9 @@
-//! The encoding of the cluster map, which is nested in rows and responses of every feature level.
+//! Serialization of the cluster map. Stored rows and responses embed the map at every feature
+//! level.
 //!
-//! Levels 1 to 3 encode the epoch, the nodes, the disks and the groups. A map with `node_losses`
-//! has [`EXTENDED`] and that number in front of them.
+//! Feature levels 1 to 3 encode four values: the epoch, the nodes, the disks and the groups. If
+//! `node_losses` is not 0, the encoding starts with [`EXTENDED_FORMAT_MARKER`] and `node_losses`,
+//! followed by those four values.
 
 use crate::map::ClusterMap;
 use serde::de::{Error, SeqAccess, Visitor};
@@ -9,10 +11,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use tenfour_types::Epoch;
 
-/// Takes the place of the epoch (*stored*). No cluster reaches it.
-const EXTENDED: Epoch = Epoch(u64::MAX);
-/// Number of values in the longer encoding.
-const VALUES_MAX: usize = 6;
+/// Marks the extended encoding, in the position where the short encoding has the epoch. No cluster
+/// reaches this epoch. This value is *stored* on disk, so it must not change.
+const EXTENDED_FORMAT_MARKER: Epoch = Epoch(u64::MAX);
+/// Number of values in the extended encoding.
+const EXTENDED_VALUE_COUNT: usize = 6;
 
 impl Serialize for ClusterMap {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -23,10 +26,18 @@ impl Serialize for ClusterMap {
             groups,
             node_losses,
         } = self;
-        if *node_losses == 0 && *epoch != EXTENDED {
+        if *node_losses == 0 && *epoch != EXTENDED_FORMAT_MARKER {
             (epoch, nodes, disks, groups).serialize(serializer)
         } else {
-            (EXTENDED, node_losses, epoch, nodes, disks, groups).serialize(serializer)
+            (
+                EXTENDED_FORMAT_MARKER,
+                node_losses,
+                epoch,
+                nodes,
+                disks,
+                groups,
+            )
+                .serialize(serializer)
         }
     }
 }
@@ -34,7 +45,7 @@ impl Serialize for ClusterMap {
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // postcard stores no length for a tuple, so the visitor may read fewer values.
-        deserializer.deserialize_tuple(VALUES_MAX, MapVisitor)
+        deserializer.deserialize_tuple(EXTENDED_VALUE_COUNT, MapVisitor)
     }
 }
 
@@ -48,21 +59,21 @@ impl<'de> Visitor<'de> for MapVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<ClusterMap, A::Error> {
-        let (node_losses, epoch) = match next(&mut values)? {
-            EXTENDED => (next(&mut values)?, next(&mut values)?),
+        let (node_losses, epoch) = match next_value(&mut values)? {
+            EXTENDED_FORMAT_MARKER => (next_value(&mut values)?, next_value(&mut values)?),
             epoch => (0, epoch),
         };
         Ok(ClusterMap {
             epoch,
-            nodes: next(&mut values)?,
-            disks: next(&mut values)?,
-            groups: next(&mut values)?,
+            nodes: next_value(&mut values)?,
+            disks: next_value(&mut values)?,
+            groups: next_value(&mut values)?,
             node_losses,
         })
     }
 }
 
-fn next<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(values: &mut A) -> Result<T, A::Error> {
+fn next_value<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(values: &mut A) -> Result<T, A::Error> {
     values
         .next_element()?
         .ok_or_else(|| Error::custom("truncated cluster map"))

@@ -9,8 +9,8 @@ use tenfour_types::{
     Digest, LeaseId, MetaGroupId, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow, Wire,
 };
 
-/// Maps with more groups or disks than these limits are not replanned, which would be too slow for
-/// millions of runs.
+/// Maps with more groups or disks than these limits are not replanned, because replanning them
+/// would be too slow for millions of runs.
 const REPLAN_GROUPS_MAX: usize = 8;
 const REPLAN_DISKS_MAX: usize = 32;
 
@@ -99,7 +99,7 @@ fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
 }
 
 /// Checks that `rebalance` assigns every slot to an eligible disk, if one exists, and that `refill`
-/// and `next_moves` are consistent with it.
+/// and `next_moves` are consistent with `rebalance`.
 fn check_replan(map: &ClusterMap) {
     let groups = rebalance(&map.groups, map);
     assert_eq!(groups.len(), map.groups.len());
@@ -122,10 +122,10 @@ fn check_replan(map: &ClusterMap) {
             .all(|slot_move| is_eligible(&slot_move.to)),
         "{refill_moves:?}"
     );
-    let pending = crate::next_moves(map, 5);
+    let pending_moves = crate::next_moves(map, 5);
     assert!(
-        pending.remaining == moves.len()
-            && pending
+        pending_moves.remaining == moves.len()
+            && pending_moves
                 .next
                 .iter()
                 .all(|slot_move| moves.contains(slot_move))
@@ -134,7 +134,7 @@ fn check_replan(map: &ClusterMap) {
         no_eligible_disk
             || groups
                 .iter()
-                .flat_map(|row| &row.slots)
+                .flat_map(|group| &group.slots)
                 .all(|slot| is_eligible(&slot.disk))
     );
 }
@@ -166,7 +166,7 @@ mod tests {
     use tenfour_types::{DiskId, Epoch, NodeId};
 
     fn cluster(node_count: u32, group_count: usize) -> ClusterMap {
-        let node = |id: u32| {
+        let make_node = |id: u32| {
             let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id), "shm:/run/t".into()];
             (
                 NodeId(id),
@@ -189,7 +189,7 @@ mod tests {
         };
         let mut map = ClusterMap {
             epoch: Epoch(300),
-            nodes: (0..node_count).map(node).collect(),
+            nodes: (0..node_count).map(make_node).collect(),
             disks: (0..node_count).map(make_disk).collect(),
             ..ClusterMap::default()
         };
@@ -204,17 +204,17 @@ mod tests {
         moving_map.nodes.get_mut(&NodeId(5)).unwrap().state = NodeState::Out;
         moving_map.groups = rebalance(&moving_map.groups, &moving_map);
         moving_map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
-        let mut absurd_map = cluster(2, 1);
-        absurd_map.disks.get_mut(&DiskId(0)).unwrap().weight = u32::MAX;
-        absurd_map.disks.get_mut(&DiskId(1)).unwrap().weight = 0;
-        absurd_map.groups[0].slots[4].disk = DiskId(u32::MAX);
-        absurd_map.groups[0].slots[5].sources = vec![DiskId(9); 5];
+        let mut inconsistent_map = cluster(2, 1);
+        inconsistent_map.disks.get_mut(&DiskId(0)).unwrap().weight = u32::MAX;
+        inconsistent_map.disks.get_mut(&DiskId(1)).unwrap().weight = 0;
+        inconsistent_map.groups[0].slots[4].disk = DiskId(u32::MAX);
+        inconsistent_map.groups[0].slots[5].sources = vec![DiskId(9); 5];
         let seeds = [
             ("empty", ClusterMap::default().to_bytes()),
             ("one-node", cluster(1, 1).to_bytes()),
             ("three-nodes", cluster(3, 2).to_bytes()),
             ("moving", moving_map.to_bytes()),
-            ("absurd", absurd_map.to_bytes()),
+            ("absurd", inconsistent_map.to_bytes()),
         ];
         replay("placement_map", map, &seeds);
     }

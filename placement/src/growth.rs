@@ -6,8 +6,9 @@
 //! [`next_moves`] returns the next batch of moves towards it. Once repair has copied that batch,
 //! `next_moves` is called again with the current map.
 //!
-//! For two changes the destinations are known in advance: replacing a node ([`replace_node`]), and
-//! the return of a node that was marked out ([`return_slots`]).
+//! Two kinds of change need no planning, because their destinations are already known: the
+//! replacement of a node ([`replace_node`]), and the return of a node that was marked out
+//! ([`return_slots`]).
 //!
 //! Invariants:
 //!
@@ -29,13 +30,13 @@ use tenfour_types::{DiskId, NodeId};
 const CONCURRENT_MOVES_MIN: usize = 256;
 /// By default, at most 1/N of all slots may be moving at once, where N is this number.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// `extra_moves` starts at most 1/N of the concurrency limit, where N is this number.
+/// `extra_moves` returns about 1/N as many moves as the concurrency limit, where N is this number.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
 /// The moves still needed to balance the map.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PendingMoves {
-    /// Number of moves not yet started, including those in `next_batch`.
+    /// Number of moves not yet started, including those in `next`.
     pub remaining: usize,
     /// The moves to start now.
     pub next: Vec<Move>,
@@ -104,7 +105,9 @@ fn select_moves(
     let is_ready = |slot_move: &Move| {
         let is_repaired = map
             .placement_group(slot_move.group)
-            .is_some_and(|row| row.slot(slot_move.index).sources.is_empty());
+            .is_some_and(|placement_group| {
+                placement_group.slot(slot_move.index).sources.is_empty()
+            });
         // Moving a slot off an unusable disk means reading ten shards instead of copying one. That
         // cost is justified if the disk is being removed, but not just to improve balance.
         let is_source_being_removed = map
@@ -125,7 +128,9 @@ fn select_moves(
         let disks = map
             .placement_group(*group)
             .into_iter()
-            .flat_map(|row| shape.shards().map(|index| row.slot(index).disk));
+            .flat_map(|placement_group| {
+                shape.shards().map(|index| placement_group.slot(index).disk)
+            });
         node_tolerance(disks.filter_map(|disk| map.node_of(disk)), shape)
     });
     let mut next_batch = Vec::new();
@@ -160,7 +165,7 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
                 continue;
             }
             // Prefer different disks for the shards of one stripe, then balance slots by weight.
-            let load_key = |&replacement_index: &usize| {
+            let preference_key = |&replacement_index: &usize| {
                 let weight = u64::from(
                     replacement_disks
                         .get(replacement_index)
@@ -172,7 +177,8 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
                     replacement_index,
                 )
             };
-            let Some(replacement_index) = (0..replacement_disks.len()).min_by_key(load_key) else {
+            let Some(replacement_index) = (0..replacement_disks.len()).min_by_key(preference_key)
+            else {
                 return map.groups.clone();
             };
             (
@@ -189,8 +195,8 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
 }
 
 /// Returns the placement groups after a node that was marked out comes back with its shards. A slot
-/// that moved off the node, but has not been rebuilt elsewhere yet, is moved back. The exception is
-/// a move that would spread the slot's group over fewer failure domains.
+/// that moved off the node, but has not been rebuilt elsewhere yet, is moved back. The slot stays
+/// where it is if moving it back would spread its group over fewer failure domains.
 pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     let is_on_node = |id: &_| {

@@ -3,12 +3,14 @@
 //! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
 //!
 //! A stripe's placement group is a *row* of 14 disks in the placement table; shard *i* is stored on
-//! disk *i*. This crate computes the initial rows ([`plan`]), and how they change when disks are
-//! lost ([`refill`]) or added and removed ([`rebalance`], or step by step with [`next_moves`]). It
-//! also chooses the placement group for a new stripe ([`ClusterMap::choose_group`]), substitutes
-//! for unavailable disks ([`ClusterMap::substitutes`]), and where to read a shard
-//! ([`ClusterMap::holders`]). Map changes are sent as [`MapDelta`]s. A small cluster shortens its
-//! stripes ([`ClusterMap::shape`]), which then use only some slots of their row.
+//! disk *i*. This crate computes the initial rows ([`plan`]). It updates the rows when disks are
+//! lost ([`refill`]), and when disks are added or removed ([`rebalance`], or step by step with
+//! [`next_moves`]). It also chooses the placement group for a new stripe
+//! ([`ClusterMap::choose_group`]), substitutes for unavailable disks ([`ClusterMap::substitutes`]),
+//! and where to read a shard ([`ClusterMap::holders`]). Map changes are sent as [`MapDelta`]s. A
+//! small cluster writes *shortened* stripes, which have fewer than 10 data shards
+//! ([`ClusterMap::shape`]). A shortened stripe uses only some of its row's slots; the shards that
+//! it does not store are *omitted*.
 //!
 //! The same map must give the same rows on every machine, so the crate uses no I/O, clocks,
 //! floating point or ambient randomness. Random choices take a `seed`.
@@ -16,8 +18,8 @@
 //! **Failure domains** nest: rack > node > disk. The *widest* row is the one that spreads its 14
 //! shards most evenly over nodes, then over racks, then over disks. Nodes have priority because
 //! they fail more often. With one small and one large rack, balancing racks first would pile shards
-//! on the small rack's nodes, and one node failure could take more than the four shards that a
-//! stripe can lose.
+//! on the small rack's nodes, and one node failure could destroy more than the four shards that a
+//! stripe can afford to lose.
 
 mod capacity;
 mod choose;
@@ -60,8 +62,8 @@ pub(crate) fn mix(numbers: &[u64]) -> u64 {
 /// Mixes one more number into a hash. For a given `state`, different numbers give different
 /// results.
 pub(crate) fn mix_in(state: u64, number: u64) -> u64 {
-    let mut x = (state ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
+    let mut hash = (state ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
 }

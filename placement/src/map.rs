@@ -18,8 +18,8 @@ pub struct ClusterMap {
     pub disks: BTreeMap<DiskId, Disk>,
     /// The placement groups, indexed by id.
     pub groups: Vec<PlacementGroup>,
-    /// The number of node losses that stripes are shortened to survive. 0 below feature level 4,
-    /// where every stripe is full.
+    /// The number of node losses that new stripes should survive. A small cluster shortens its
+    /// stripes to reach this number. Always 0 below feature level 4, where every stripe is 10+4.
     pub node_losses: u8,
 }
 
@@ -102,8 +102,9 @@ pub struct Slot {
     /// The disk to which shards of this index are written, and on which readers look for them
     /// first.
     pub disk: DiskId,
-    /// The slot's previous disks, most recent first, including lost ones. Cleared once repair
-    /// reports that all the slot's shards are on `disk`.
+    /// The disks that held this slot before it moved, most recent first, including lost disks. They
+    /// may still hold its shards. Cleared once repair reports that all the slot's shards are on
+    /// `disk`.
     pub sources: Vec<DiskId>,
 }
 
@@ -153,7 +154,7 @@ impl ClusterMap {
 
     /// Returns the disks on which a shard may be found, best first: the stripe's override if there
     /// is one, otherwise the slot's disk followed by its sources. The disks may be unusable;
-    /// poisoned disks come last. An omitted shard has none.
+    /// poisoned disks come last. Returns no disks for a shard that a shortened stripe omits.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = DiskId> {
         let override_disk = row.override_for(index);
         let slot = if override_disk.is_none() && row.shape().stores(index) {
@@ -172,7 +173,8 @@ impl ClusterMap {
             .chain(lost_disks)
     }
 
-    /// Returns a shard's home: the disk of its slot, ignoring overrides. An omitted shard has none.
+    /// Returns a shard's home: the disk of its slot, ignoring overrides. Returns `None` for a shard
+    /// that a shortened stripe omits.
     pub fn home(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         self.placement_group(row.group)
             .filter(|_| row.shape().stores(index))
@@ -189,8 +191,8 @@ impl ClusterMap {
 
     /// Returns a disk that holds a slot's shards, or `None` if the map cannot guarantee that all
     /// those shards are readable. While the slot is moving, new shards are only on its current
-    /// disk, and older shards may be on any of its previous disks. All these disks must then be
-    /// usable.
+    /// disk, and older shards may be on any of its previous disks. The result is then `None` unless
+    /// all these disks are usable.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
         let mut candidates = std::iter::once(&slot.disk).chain(&slot.sources);
         let holder = slot.sources.first().unwrap_or(&slot.disk);

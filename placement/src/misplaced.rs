@@ -11,9 +11,10 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
 
 impl ClusterMap {
-    /// Whether a misplaced shard should stay where it is: its current disk still accepts shards,
-    /// and with all shards at home the stripe would tolerate fewer node losses than now, and than
-    /// the placement groups will once they are rebalanced. This can happen while slots are moving to new nodes.
+    /// Whether a misplaced shard should stay where it is. It stays if its current disk still
+    /// accepts shards, and the stripe with all shards at home would tolerate too few node losses.
+    /// Too few means fewer than the stripe tolerates now, and also fewer than the placement groups
+    /// will tolerate after rebalancing. This can happen while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         if !row
             .override_for(index)
@@ -25,7 +26,8 @@ impl ClusterMap {
             .shards()
             .filter_map(|index| self.node_of(self.home(row, index)?));
         let home_tolerance = node_tolerance(home_nodes, row.shape());
-        // A narrow stripe may happen to be spread better than any placement group will ever be.
+        // A shortened stripe may by chance be spread better than any placement group can be.
+        // Without the second condition, its shards would never return home.
         home_tolerance < self.redundancy(row).node_tolerance
             && home_tolerance < Some(self.attainable_node_tolerance())
     }
@@ -35,7 +37,8 @@ impl ClusterMap {
     ///
     /// That happens if the slot's new disk is on a node that also holds a misplaced shard. The
     /// caller should then wait until that shard is back on its home disk. If no misplaced shard can
-    /// move back (see `accepts_shards`), waiting would not help, so the result is false.
+    /// move back, for example because `accepts_shards` rejects its home disk, waiting would not
+    /// help, so the result is false.
     pub fn move_reduces_tolerance(
         &self,
         row: &StripeRow,
@@ -102,9 +105,9 @@ impl ClusterMap {
                 .for_each(|shard_override| shard_override.disk = destination);
         }
         let redundancy_after = self.redundancy(&row);
-        let is_better = redundancy_after.missing < redundancy_before.missing
+        let improves_redundancy = redundancy_after.missing < redundancy_before.missing
             || redundancy_after.node_tolerance > redundancy_before.node_tolerance;
-        if is_better {
+        if improves_redundancy {
             moves.into_iter().collect()
         } else {
             Vec::new()
@@ -236,10 +239,10 @@ mod tests {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=14);
         map.groups = plan(&map, 1);
-        let narrow_stripe = stripe(&map, &[12, 13, 14]);
-        assert_eq!(map.redundancy(&narrow_stripe).node_tolerance, Some(0));
+        let concentrated_stripe = stripe(&map, &[12, 13, 14]);
+        assert_eq!(map.redundancy(&concentrated_stripe).node_tolerance, Some(0));
         let respread = |map: &ClusterMap, has_space: &dyn Fn(DiskId) -> bool| {
-            let mut row = narrow_stripe.clone();
+            let mut row = concentrated_stripe.clone();
             let moves = map.respread_misplaced(&row, has_space);
             for (index, destination) in &moves {
                 assert!(has_space(*destination));
@@ -252,14 +255,14 @@ mod tests {
             (moves.len(), map.redundancy(&row).node_tolerance)
         };
         assert_eq!(
-            respread(&map, &|target| target.0 > 11),
+            respread(&map, &|disk| disk.0 > 11),
             (0, Some(0)),
-            "no other disk has space"
+            "no shard should move if no other disk has space"
         );
         assert_eq!(
             respread(&map, &|_| true),
             (0, Some(0)),
-            "the shards can return home instead"
+            "shards that can return home should not move elsewhere"
         );
         add_nodes(&mut map, 15..=18);
         let (move_count, tolerance) = respread(&map, &|disk| disk.0 > 11);
@@ -267,7 +270,7 @@ mod tests {
             move_count < 14 && tolerance == Some(2),
             "{move_count} {tolerance:?}"
         );
-        assert_eq!(respread(&map, &|target| target.0 == 15).1, Some(1));
+        assert_eq!(respread(&map, &|disk| disk.0 == 15).1, Some(1));
     }
 
     #[test]
@@ -310,11 +313,11 @@ mod tests {
             assert_eq!(
                 map.respread_misplaced(&row, |_| true),
                 [],
-                "the shard can return home instead"
+                "a shard that can return home should not move elsewhere"
             );
             // The shard also moves when only one disk has space.
             assert_eq!(
-                map.respread_misplaced(&row, |target| target == DiskId(16)),
+                map.respread_misplaced(&row, |disk| disk == DiskId(16)),
                 [(index, DiskId(16))]
             );
         }
@@ -326,9 +329,9 @@ mod tests {
         add_nodes(&mut map, 1..=3);
         map.groups = plan(&map, 1);
         add_nodes(&mut map, 4..=14);
-        let wide_stripe = stripe(&map, &(1..=14).collect::<Vec<_>>());
-        let misplaced_index = wide_stripe.overrides[0].index;
-        assert!(map.should_stay_misplaced(&wide_stripe, misplaced_index));
+        let spread_stripe = stripe(&map, &(1..=14).collect::<Vec<_>>());
+        let misplaced_index = spread_stripe.overrides[0].index;
+        assert!(map.should_stay_misplaced(&spread_stripe, misplaced_index));
         map.groups = plan(&map, 1);
         let replanned_stripe = stripe(&map, &(1..=14).collect::<Vec<_>>());
         assert!(replanned_stripe.overrides.iter().all(|shard_override| {
@@ -408,11 +411,11 @@ mod tests {
                 );
                 assert!(
                     !map.move_reduces_tolerance(&stripe_at_home, moving_index, |_| true),
-                    "no shard is misplaced"
+                    "a stripe without misplaced shards must not delay the move"
                 );
                 assert!(
                     !map.move_reduces_tolerance(&row, moving_index, |_| false),
-                    "the misplaced shard's home disk is full"
+                    "the move must not wait for a misplaced shard whose home disk is full"
                 );
             }
         }

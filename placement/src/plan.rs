@@ -1,24 +1,25 @@
 //! Plans the rows of the placement table, and updates them when disks are added or removed.
 //!
-//! The same three steps apply to an initial plan (all slots vacant) and to a change (vacant where a
-//! disk left).
+//! The same three steps compute an initial plan and a change. In an initial plan all slots are
+//! vacant. In a change, only the slots of removed disks are vacant.
 //!
-//! First, *fill*: each vacant slot gets the least crowded disk; ties go to the least loaded, then
-//! to a pseudo-random draw.
+//! First, *fill*: each vacant slot gets the least crowded disk, which is the disk whose node and
+//! rack hold the fewest of the row's slots. Ties go to the least loaded disk, then to a
+//! pseudo-random draw.
 //!
-//! Second, *widen*: where the failure domains now allow a wider row, slots move until the row is as
-//! wide as possible.
+//! Second, *widen*: if a row can now be spread more evenly over the failure domains (made *wider*),
+//! slots move until the row is as wide as possible.
 //!
 //! Third, *balance*: slots move from loaded to idle disks without narrowing any row, via a few
 //! intermediate disks if needed.
 //!
-//! Where stripes are shortened, a fourth step, *arrange*, exchanges disks within each row until the
-//! slots of the stored shards are the widest subset of the row.
+//! If stripes are shortened, they use only some slots of a row. A fourth step, *arrange*, then
+//! swaps disks within each row, so that the slots in use get the most widely spread disks.
 //!
-//! The draw is a hash of group and disk, as in rendezvous hashing, so each disk shares rows with
-//! many others and its repair reads from all of them. Load is slots per unit of weight; width takes
-//! priority over it. Movement is minimal: a slot keeps its position, and keeps its disk unless one
-//! of the three steps needs to change it.
+//! The draw is a hash of group and disk, as in rendezvous hashing. Each disk therefore shares rows
+//! with many other disks, and rebuilding it reads from all of them. Load is slots per unit of
+//! weight; a row's width takes priority over balancing the load. Movement is minimal: a slot keeps
+//! its position, and keeps its disk unless one of the three steps needs to change it.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::mix;
@@ -57,7 +58,7 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
         vec![[true; TOTAL_SHARDS]; group_count],
         map.shape(),
     );
-    let slot = |&disk_index: &u32| Slot {
+    let make_slot = |&disk_index: &u32| Slot {
         disk: domains.disks[disk_index as usize].id,
         sources: Vec::new(),
     };
@@ -65,7 +66,7 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
         .rows
         .iter()
         .map(|row| PlacementGroup {
-            slots: row.each_ref().map(slot),
+            slots: row.each_ref().map(make_slot),
         })
         .collect()
 }
@@ -78,30 +79,31 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
 /// moved slot records where its shards may still be ([`Slot::sources`]).
 ///
 /// If there is no eligible disk, the groups are unchanged.
-pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
+pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     if domains.disks.is_empty() {
-        return old.to_vec();
+        return old_groups.to_vec();
     }
     let index_of_slot_disk = |slot: &Slot| {
         domains
             .find(slot.disk)
             .map_or(VACANT_SLOT, |disk_index| disk_index as u32)
     };
-    let rows = old
+    let rows = old_groups
         .iter()
-        .map(|row| row.slots.each_ref().map(index_of_slot_disk))
+        .map(|group| group.slots.each_ref().map(index_of_slot_disk))
         .collect();
-    let movable: Vec<_> = old
+    let movable: Vec<_> = old_groups
         .iter()
-        .map(|row| {
-            row.slots
+        .map(|group| {
+            group
+                .slots
                 .each_ref()
                 .map(|slot| slot.sources.len() < MOVABLE_SLOT_SOURCES_MAX)
         })
         .collect();
     apply_table(
-        old,
+        old_groups,
         &Table::solve(&domains, rows, movable, map.shape()),
         map,
     )
@@ -112,29 +114,29 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
 /// widely spread. Rebalancing follows later, step by step ([`crate::next_moves`]).
 ///
 /// If there is no eligible disk, the groups are unchanged.
-pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
+pub fn refill(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_in_service_disks(map);
     if !domains.disks.iter().any(|disk| disk.is_open) {
-        return old.to_vec();
+        return old_groups.to_vec();
     }
     let index_of_slot_disk = |slot: &Slot| {
         domains
             .find(slot.disk)
             .map_or(VACANT_SLOT, |disk_index| disk_index as u32)
     };
-    let rows = old
+    let rows = old_groups
         .iter()
-        .map(|row| row.slots.each_ref().map(index_of_slot_disk))
+        .map(|group| group.slots.each_ref().map(index_of_slot_disk))
         .collect();
     let mut table = Table::new(&domains, rows, Vec::new());
     table.fill();
     let shape = map.shape();
-    for group in 0..old.len() {
-        if table.rows[group] != table.initial_rows[group] {
-            table.arrange(group, shape);
+    for group_index in 0..old_groups.len() {
+        if table.rows[group_index] != table.initial_rows[group_index] {
+            table.arrange(group_index, shape);
         }
     }
-    apply_table(old, &table, map)
+    apply_table(old_groups, &table, map)
 }
 
 fn apply_table(
@@ -186,7 +188,7 @@ struct Table<'a> {
     initial_rows: Vec<[u32; TOTAL_SHARDS]>,
     movable: Vec<[bool; TOTAL_SHARDS]>,
     /// Number of slots per disk.
-    load: Vec<u64>,
+    slot_counts: Vec<u64>,
 }
 
 /// Locates a slot in the table: the row, and the position within the row.
@@ -203,7 +205,7 @@ impl<'a> Table<'a> {
         table.fill();
         table.widen_rows();
         table.balance_load();
-        (0..table.rows.len()).for_each(|group| table.arrange(group, shape));
+        (0..table.rows.len()).for_each(|group_index| table.arrange(group_index, shape));
         table
     }
 
@@ -212,25 +214,25 @@ impl<'a> Table<'a> {
         rows: Vec<[u32; TOTAL_SHARDS]>,
         movable_slots: Vec<[bool; TOTAL_SHARDS]>,
     ) -> Self {
-        let mut load = vec![0; domains.disks.len()];
+        let mut slot_counts = vec![0; domains.disks.len()];
         for &disk_index in rows
             .iter()
             .flatten()
             .filter(|&&disk_index| disk_index != VACANT_SLOT)
         {
-            load[disk_index as usize] += 1;
+            slot_counts[disk_index as usize] += 1;
         }
         Self {
             domains,
             initial_rows: rows.clone(),
             rows,
             movable: movable_slots,
-            load,
+            slot_counts,
         }
     }
 
     fn fill(&mut self) {
-        let mut ranking = Ranking::new(self.domains, &self.load);
+        let mut ranking = Ranking::new(self.domains, &self.slot_counts);
         let mut counts = ShardCounts::new(self.domains);
         for group_index in 0..self.rows.len() {
             if !self.rows[group_index].contains(&VACANT_SLOT) {
@@ -245,7 +247,7 @@ impl<'a> Table<'a> {
                         .unwrap_or_else(|| self.best_disk_for(group_index, &counts));
                     counts.add(disk);
                     self.assign((group_index, position), disk);
-                    ranking.add_slot(disk, self.load[disk] - 1);
+                    ranking.add_slot(disk, self.slot_counts[disk] - 1);
                 }
             }
             self.remove_row_counts(group_index, &mut counts);
@@ -262,7 +264,7 @@ impl<'a> Table<'a> {
             )
         };
         let by_load_then_draw = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
-            self.cmp_load((a, self.load[a] + 1), (b, self.load[b] + 1))
+            self.cmp_load((a, self.slot_counts[a] + 1), (b, self.slot_counts[b] + 1))
                 .then(draw_a.cmp(&draw_b))
         };
         let least_crowded_disks = counts
@@ -277,26 +279,26 @@ impl<'a> Table<'a> {
 
     fn widen_rows(&mut self) {
         let mut counts = ShardCounts::new(self.domains);
-        for group in 0..self.rows.len() {
-            self.add_row_counts(group, &mut counts);
-            while let Some((position, disk)) = self.best_widening_swap(group, &mut counts) {
-                counts.remove(self.rows[group][position] as usize);
+        for group_index in 0..self.rows.len() {
+            self.add_row_counts(group_index, &mut counts);
+            while let Some((position, disk)) = self.best_widening_move(group_index, &mut counts) {
+                counts.remove(self.rows[group_index][position] as usize);
                 counts.add(disk);
-                self.assign((group, position), disk);
+                self.assign((group_index, position), disk);
             }
-            self.remove_row_counts(group, &mut counts);
+            self.remove_row_counts(group_index, &mut counts);
         }
     }
 
     /// Returns the slot move that widens a row the most, as the slot's position and its new disk.
     /// Ties go to slots that are already moving, then to the slot on the most loaded disk.
-    fn best_widening_swap(
+    fn best_widening_move(
         &self,
-        group: usize,
+        group_index: usize,
         counts: &mut ShardCounts<'_>,
     ) -> Option<(usize, usize)> {
-        let evaluate_swap = |position: usize| {
-            let current_disk = self.rows[group][position] as usize;
+        let evaluate_move = |position: usize| {
+            let current_disk = self.rows[group_index][position] as usize;
             counts.remove(current_disk);
             let gain = counts
                 .min_crowding()
@@ -306,72 +308,77 @@ impl<'a> Table<'a> {
             Some((
                 position,
                 current_disk,
-                (gain, self.is_moving((group, position))),
+                (gain, self.is_moving((group_index, position))),
             ))
         };
-        let (position, current_disk, _) = (0..TOTAL_SHARDS).filter_map(evaluate_swap).max_by(
+        let (position, current_disk, _) = (0..TOTAL_SHARDS).filter_map(evaluate_move).max_by(
             |(_, a, gain_a), (_, b, gain_b)| {
-                gain_a
-                    .cmp(gain_b)
-                    .then_with(|| self.cmp_load((*a, self.load[*a]), (*b, self.load[*b])))
+                gain_a.cmp(gain_b).then_with(|| {
+                    self.cmp_load((*a, self.slot_counts[*a]), (*b, self.slot_counts[*b]))
+                })
             },
         )?;
         counts.remove(current_disk);
-        let new_disk = self.best_disk_for(group, counts);
+        let new_disk = self.best_disk_for(group_index, counts);
         counts.add(current_disk);
         Some((position, new_disk))
     }
 
-    /// Exchanges the disks of stored and omitted shards while that spreads the stored ones more
-    /// widely. The row keeps its disks, so its width and the loads stay. Ties go to slots that are
-    /// already moving, stored ones first, since only their moves copy data.
-    fn arrange(&mut self, group: usize, shape: Shape) {
+    /// Swaps disks between slots that a shortened stripe stores and slots that it omits, as long as
+    /// a swap spreads the stored shards more widely. The row keeps the same set of disks, so its
+    /// width and the disks' loads do not change. Ties go to slots that are already moving. A moving
+    /// stored slot is preferred to a moving omitted slot, because only moves of stored slots copy
+    /// data.
+    fn arrange(&mut self, group_index: usize, shape: Shape) {
         if shape == Shape::FULL {
             return;
         }
         let mut counts = ShardCounts::new(self.domains);
         let stored_positions = || shape.shards().map(ShardIndex::get);
-        stored_positions().for_each(|position| counts.add(self.rows[group][position] as usize));
+        stored_positions()
+            .for_each(|position| counts.add(self.rows[group_index][position] as usize));
         loop {
-            let row = self.rows[group].map(|disk_index| disk_index as usize);
+            let row = self.rows[group_index].map(|disk_index| disk_index as usize);
             let is_open = |position: &usize| self.domains.disks[row[*position]].is_open;
-            let mut exchanges = Vec::new();
-            for stored in stored_positions().filter(is_open) {
-                counts.remove(row[stored]);
-                for omitted in (shape.data_shards()..DATA_SHARDS).filter(is_open) {
-                    let gain =
-                        spread_gain(counts.crowding(row[stored]), counts.crowding(row[omitted]));
-                    let are_moving =
-                        [stored, omitted].map(|position| self.is_moving((group, position)));
-                    exchanges.push((gain, are_moving, stored, omitted));
+            let mut swaps = Vec::new();
+            for stored_position in stored_positions().filter(is_open) {
+                counts.remove(row[stored_position]);
+                for omitted_position in (shape.data_shards()..DATA_SHARDS).filter(is_open) {
+                    let gain = spread_gain(
+                        counts.crowding(row[stored_position]),
+                        counts.crowding(row[omitted_position]),
+                    );
+                    let are_moving = [stored_position, omitted_position]
+                        .map(|position| self.is_moving((group_index, position)));
+                    swaps.push((gain, are_moving, stored_position, omitted_position));
                 }
-                counts.add(row[stored]);
+                counts.add(row[stored_position]);
             }
-            let best_exchange = exchanges.into_iter().max();
-            let Some((_, _, stored, omitted)) =
-                best_exchange.filter(|(gain, ..)| *gain > (0, 0, 0))
+            let best_swap = swaps.into_iter().max();
+            let Some((_, _, stored_position, omitted_position)) =
+                best_swap.filter(|(gain, ..)| *gain > (0, 0, 0))
             else {
                 return;
             };
-            counts.remove(row[stored]);
-            counts.add(row[omitted]);
-            self.rows[group].swap(stored, omitted);
+            counts.remove(row[stored_position]);
+            counts.add(row[omitted_position]);
+            self.rows[group_index].swap(stored_position, omitted_position);
         }
     }
 
     fn balance_load(&mut self) {
-        let most_loaded_disk = self.most_loaded_disk(&vec![false; self.load.len()]);
+        let most_loaded_disk = self.most_loaded_disk(&vec![false; self.slot_counts.len()]);
         if !most_loaded_disk.is_some_and(|source| self.can_unload(source)) {
             return;
         }
-        let mut slots_by_disk = vec![BTreeSet::new(); self.load.len()];
+        let mut slots_by_disk = vec![BTreeSet::new(); self.slot_counts.len()];
         for (group_index, row) in self.rows.iter().enumerate() {
             for (position, &disk_index) in row.iter().enumerate() {
                 slots_by_disk[disk_index as usize].insert((group_index, position));
             }
         }
         for _ in 0..BALANCE_ROUNDS_MAX {
-            let mut stuck_disks = vec![false; self.load.len()];
+            let mut stuck_disks = vec![false; self.slot_counts.len()];
             let mut any_moved = false;
             while let Some(source) = self.most_loaded_disk(&stuck_disks) {
                 if !self.can_unload(source) {
@@ -397,11 +404,11 @@ impl<'a> Table<'a> {
 
     fn most_loaded_disk(&self, stuck_disks: &[bool]) -> Option<usize> {
         let by_load = |&a: &usize, &b: &usize| {
-            self.cmp_load((a, self.load[a]), (b, self.load[b]))
+            self.cmp_load((a, self.slot_counts[a]), (b, self.slot_counts[b]))
                 .then(b.cmp(&a))
         };
-        (0..self.load.len())
-            .filter(|&disk| !stuck_disks[disk] && self.load[disk] > 0)
+        (0..self.slot_counts.len())
+            .filter(|&disk| !stuck_disks[disk] && self.slot_counts[disk] > 0)
             .max_by(by_load)
     }
 
@@ -413,7 +420,8 @@ impl<'a> Table<'a> {
         source: usize,
         slots_by_disk: &[BTreeSet<SlotPosition>],
     ) -> Vec<(SlotPosition, usize)> {
-        let mut predecessors: Vec<Option<(usize, SlotPosition)>> = vec![None; self.load.len()];
+        let mut predecessors: Vec<Option<(usize, SlotPosition)>> =
+            vec![None; self.slot_counts.len()];
         let mut unvisited_by_rack = self.domains.disks_by_rack();
         unvisited_by_rack.retain_mut(|(_, unvisited)| {
             unvisited.retain(|disk| *disk != source);
@@ -436,7 +444,7 @@ impl<'a> Table<'a> {
                 );
             }
             let by_load = |&&a: &&usize, &&b: &&usize| {
-                self.cmp_load((a, self.load[a]), (b, self.load[b]))
+                self.cmp_load((a, self.slot_counts[a]), (b, self.slot_counts[b]))
                     .then(a.cmp(&b))
             };
             if let Some(&best_disk) = next_frontier
@@ -457,7 +465,7 @@ impl<'a> Table<'a> {
     /// `counts` must be empty on entry, and is empty on return.
     fn visit_move_destinations(
         &self,
-        from: usize,
+        from_disk: usize,
         slots_by_disk: &[BTreeSet<SlotPosition>],
         counts: &mut ShardCounts<'_>,
         unvisited_by_rack: &mut Vec<(usize, Vec<usize>)>,
@@ -465,7 +473,7 @@ impl<'a> Table<'a> {
     ) {
         let mut matching_disks = Vec::new();
         for want_moving in [true, false] {
-            for &slot_position in slots_by_disk[from]
+            for &slot_position in slots_by_disk[from_disk]
                 .iter()
                 .filter(|&&slot_position| self.is_moving(slot_position) == want_moving)
             {
@@ -477,8 +485,8 @@ impl<'a> Table<'a> {
                 }
                 let row = self.rows[slot_position.0].map(|disk_index| disk_index as usize);
                 row.iter().for_each(|&disk| counts.add(disk));
-                counts.remove(from);
-                let crowding = counts.crowding(from);
+                counts.remove(from_disk);
+                let crowding = counts.crowding(from_disk);
                 // As an optimization, skip racks that hold a different number of the row's shards
                 // than the rack of `from_disk`. With unequal racks, this excludes most disks for
                 // nearly every slot.
@@ -486,8 +494,9 @@ impl<'a> Table<'a> {
                     .iter_mut()
                     .filter(|(rack, _)| counts.shards_in_rack(*rack) == crowding.1)
                 {
-                    matching_disks
-                        .extend(rack_disks.extract_if(.., |to| counts.crowding(*to) == crowding));
+                    matching_disks.extend(
+                        rack_disks.extract_if(.., |to_disk| counts.crowding(*to_disk) == crowding),
+                    );
                 }
                 if !matching_disks.is_empty() {
                     unvisited_by_rack.retain(|(_, unvisited)| !unvisited.is_empty());
@@ -495,8 +504,8 @@ impl<'a> Table<'a> {
                 matching_disks.sort_unstable();
                 matching_disks
                     .drain(..)
-                    .for_each(|to| visit(to, slot_position));
-                counts.add(from);
+                    .for_each(|to_disk| visit(to_disk, slot_position));
+                counts.add(from_disk);
                 row.iter().for_each(|&disk| counts.remove(disk));
             }
         }
@@ -504,16 +513,16 @@ impl<'a> Table<'a> {
 
     /// Whether moving a slot from `source` to any other disk would improve the balance.
     fn can_unload(&self, source: usize) -> bool {
-        (0..self.load.len()).any(|disk| self.improves_balance(source, disk))
+        (0..self.slot_counts.len()).any(|disk| self.improves_balance(source, disk))
     }
 
     /// Whether moving one slot from `from_disk` to `to_disk` lowers the higher of the two disks'
     /// loads by more than the balance tolerance.
-    fn improves_balance(&self, from: usize, to: usize) -> bool {
-        let new_load = self.load[to] + 1;
+    fn improves_balance(&self, from_disk: usize, to_disk: usize) -> bool {
+        let new_load = self.slot_counts[to_disk] + 1;
         self.cmp_load(
-            (to, new_load + new_load / BALANCE_TOLERANCE_DIVISOR),
-            (from, self.load[from]),
+            (to_disk, new_load + new_load / BALANCE_TOLERANCE_DIVISOR),
+            (from_disk, self.slot_counts[from_disk]),
         )
         .is_lt()
     }
@@ -530,11 +539,11 @@ impl<'a> Table<'a> {
     /// Assigns a slot to `disk`. Returns the previous disk, or `disk` if the slot was vacant.
     fn assign(&mut self, (group_index, position): SlotPosition, disk: usize) -> usize {
         let previous_disk = std::mem::replace(&mut self.rows[group_index][position], disk as u32);
-        self.load[disk] += 1;
+        self.slot_counts[disk] += 1;
         if previous_disk == VACANT_SLOT {
             return disk;
         }
-        self.load[previous_disk as usize] -= 1;
+        self.slot_counts[previous_disk as usize] -= 1;
         previous_disk as usize
     }
 
@@ -568,7 +577,8 @@ fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
 }
 
 /// Returns the chain of slot moves from disk `source` to disk `end`. Returns an empty path if two
-/// moves are in the same row, because each move was checked only on its own.
+/// moves are in the same row: each move was checked separately, so together they could narrow the
+/// row.
 fn trace_path(
     source: usize,
     end: usize,

@@ -10,8 +10,8 @@ use crate::{mix, mix_in};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// Approximate number of candidate disks selected per row. It is large enough that, almost always,
-/// some candidate is in one of the racks that hold the fewest of the row's slots.
+/// Approximate number of candidate disks selected per row. The number is large enough that the
+/// candidates almost always include a disk in one of the row's least used racks.
 const CANDIDATES_PER_ROW: usize = 64;
 
 /// The open disks ordered by load, and the best candidates for the row that is being filled.
@@ -50,15 +50,15 @@ impl<'a> Ranking<'a> {
         let disk = &self.domains.disks[disk_index];
         let same_load_disks = self
             .disks_by_load
-            .entry(load(slot_count, disk.weight))
+            .entry(load_with_one_more_slot(slot_count, disk.weight))
             .or_default();
         self.positions[disk_index] = same_load_disks.len();
         same_load_disks.push((disk.id, disk_index as u32));
     }
 
-    /// Records that an open disk that had `slot_count` slots has gained one more.
+    /// Records that an open disk has gained one slot. `slot_count` is its previous number of slots.
     pub(crate) fn add_slot(&mut self, disk_index: usize, slot_count: u64) {
-        let old_load = load(slot_count, self.domains.disks[disk_index].weight);
+        let old_load = load_with_one_more_slot(slot_count, self.domains.disks[disk_index].weight);
         if let Some(same_load_disks) = self.disks_by_load.get_mut(&old_load) {
             let position = self.positions[disk_index];
             same_load_disks.swap_remove(position);
@@ -95,8 +95,8 @@ impl<'a> Ranking<'a> {
         self.candidates.sort_unstable();
     }
 
-    /// Returns the best candidate for the row that `counts` describes, on a node that the row does
-    /// not use yet. `None` means that the caller must scan all disks.
+    /// Returns the best candidate disk on a node that the row does not use yet. `counts` holds the
+    /// row's current shard counts. `None` means that the caller must scan all disks.
     pub(crate) fn next(&self, counts: &ShardCounts<'_>) -> Option<usize> {
         let min_crowding = counts.min_crowding_on_unused_nodes()?;
         let mut disk_indexes = self
@@ -110,6 +110,6 @@ impl<'a> Ranking<'a> {
 /// Returns the load (slots per unit of weight) that a disk would have with one more slot, as a
 /// fixed-point number with 64 fractional bits. Weights have 32 bits, so different loads never round
 /// to the same value.
-fn load(slot_count: u64, weight: u64) -> u128 {
+fn load_with_one_more_slot(slot_count: u64, weight: u64) -> u128 {
     (u128::from(slot_count + 1) << 64) / u128::from(weight)
 }

@@ -64,7 +64,7 @@ pub fn node_tolerance(holders: impl Iterator<Item = NodeId>, shape: Shape) -> Op
     losses_survived(holders, shape)
 }
 
-/// Like `node_tolerance`, for any kind of failure domain.
+/// Like `node_tolerance`, but for any kind of failure domain. `holders` yields each shard's domain.
 pub(crate) fn losses_survived<D: Ord>(
     holders: impl Iterator<Item = D>,
     shape: Shape,
@@ -88,14 +88,14 @@ pub(crate) fn losses_survived<D: Ord>(
 
 /// Returns how many nodes a stripe can lose in the worst case if it is spread evenly over
 /// `node_count` nodes.
-pub fn tolerance_with_even_spread(nodes: usize, shape: Shape) -> usize {
-    let holders = (0..shape.total_shards()).filter_map(|shard| shard.checked_rem(nodes));
+pub fn tolerance_with_even_spread(node_count: usize, shape: Shape) -> usize {
+    let holders = (0..shape.total_shards()).filter_map(|shard| shard.checked_rem(node_count));
     node_tolerance(holders.map(|node| NodeId(node as u32)), shape).unwrap_or(0)
 }
 
 /// Returns the minimum number of node losses that a new stripe must survive when `nodes_up`
-/// nodes are up, including full nodes. Full disks may not reduce a stripe's tolerance below this
-/// minimum.
+/// nodes are up, including full nodes. A write is rejected if full disks would push the stripe's
+/// tolerance below this minimum.
 pub fn min_node_tolerance(nodes_up: usize, shape: Shape) -> usize {
     tolerance_with_even_spread(nodes_up, shape).min(MIN_TOLERANCE_WHEN_FULL)
 }
@@ -111,19 +111,19 @@ mod tests {
 
     fn cluster(node_count: u32) -> ClusterMap {
         let mut map = ClusterMap::default();
-        for number in 1..=node_count {
+        for id in 1..=node_count {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
                 state: NodeState::Up,
             };
-            map.nodes.insert(NodeId(number), node);
+            map.nodes.insert(NodeId(id), node);
             let disk = Disk {
-                node: NodeId(number),
+                node: NodeId(id),
                 weight: 1,
                 state: DiskState::Up,
             };
-            map.disks.insert(DiskId(number), disk);
+            map.disks.insert(DiskId(id), disk);
         }
         map.groups = plan(&map, 4);
         map
@@ -160,11 +160,11 @@ mod tests {
         assert_eq!(
             redundancy(&cluster(3)),
             (0, Some(0)),
-            "five of the fourteen shards are on one node"
+            "with three nodes, one node holds five shards, so no node loss is survivable"
         );
         let mut map = cluster(14);
-        for number in 1..=5 {
-            map.nodes.get_mut(&NodeId(number)).unwrap().state = NodeState::Down;
+        for id in 1..=5 {
+            map.nodes.get_mut(&NodeId(id)).unwrap().state = NodeState::Down;
         }
         assert_eq!(redundancy(&map), (5, None));
     }

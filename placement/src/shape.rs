@@ -1,4 +1,5 @@
-//! Decides the shape of a cluster's new stripes, from its number of nodes.
+//! Chooses the shape (k+4) of a cluster's new stripes from its number of nodes. A wider shape has
+//! more data shards.
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::tolerance_with_even_spread;
@@ -7,34 +8,36 @@ use std::ops::RangeInclusive;
 use tenfour_types::Shape;
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 
-/// [`ClusterMap::node_losses`] of a cluster whose operator has not chosen a value.
+/// Default value of [`ClusterMap::node_losses`].
 pub const NODE_LOSSES_DEFAULT: u8 = 1;
-/// Largest [`ClusterMap::node_losses`]. With more, a cluster could write 1+4 stripes, and the rows
-/// of a 5 GiB PUT would not fit into one command.
+/// Maximum value of [`ClusterMap::node_losses`]. A higher value could make a cluster write 1+4
+/// stripes. The stripe rows of a 5 GiB PUT would then not fit into one metadata command.
 pub const NODE_LOSSES_MAX: u8 = 2;
-/// From this many nodes on, full stripes survive [`NODE_LOSSES_MAX`].
+/// With at least this many nodes, full 10+4 stripes survive [`NODE_LOSSES_MAX`] node losses.
 const NODES_FOR_FULL_SHAPE: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_LOSSES_MAX as usize);
 
-/// Returns the widest shape that survives the loss of `node_losses` out of `nodes` nodes. If there
-/// are too few nodes for that, it survives the loss of all but one.
-pub fn widest_shape(nodes: usize, node_losses: u8) -> Shape {
-    let losses = usize::from(node_losses.min(NODE_LOSSES_MAX)).min(nodes.saturating_sub(1));
-    if losses == 0 || nodes >= NODES_FOR_FULL_SHAPE {
+/// Returns the widest shape that survives the loss of `node_losses` out of `node_count` nodes. If the
+/// cluster has no more than `node_losses` nodes, the shape survives the loss of all but one node.
+pub fn widest_shape(node_count: usize, node_losses: u8) -> Shape {
+    let losses = usize::from(node_losses.min(NODE_LOSSES_MAX)).min(node_count.saturating_sub(1));
+    if losses == 0 || node_count >= NODES_FOR_FULL_SHAPE {
         return Shape::FULL;
     }
     Shape::all()
-        .rfind(|shape| tolerance_with_even_spread(nodes, *shape) >= losses)
+        .rfind(|shape| tolerance_with_even_spread(node_count, *shape) >= losses)
         .unwrap_or(Shape::FULL)
 }
 
 impl ClusterMap {
-    /// Returns the shape of new stripes. Placement groups are laid out for it, and a narrower stripe
-    /// uses a subset of its slots, so it survives at least as many losses.
+    /// Returns the shape of new stripes. Placement groups are laid out for this shape. A stripe
+    /// with fewer data shards uses a subset of the same slots, so it survives at least as many
+    /// losses.
     pub fn shape(&self) -> Shape {
         widest_shape(self.member_count(NODES_FOR_FULL_SHAPE), self.node_losses)
     }
 
-    /// Returns the shapes that a stripe with little data may have.
+    /// Returns the range of shapes allowed for new stripes. A stripe that holds little data may
+    /// have fewer data shards than [`Self::shape`].
     pub fn shapes(&self) -> RangeInclusive<Shape> {
         match self.node_losses {
             0 => Shape::FULL..=Shape::FULL,
@@ -47,8 +50,8 @@ impl ClusterMap {
         tolerance_with_even_spread(self.member_count(TOTAL_SHARDS), self.shape())
     }
 
-    /// Like [`Self::intended_node_tolerance`], but without the nodes whose disks have all failed:
-    /// the most that the placement groups can reach until those disks are replaced.
+    /// Like [`Self::intended_node_tolerance`], but excludes nodes whose disks have all failed. This
+    /// is the highest tolerance that the placement groups can reach until those disks are replaced.
     pub(crate) fn attainable_node_tolerance(&self) -> usize {
         let is_member = |node: &_| {
             self.nodes
@@ -66,9 +69,9 @@ impl ClusterMap {
     }
 
     /// Counts the nodes that are meant to hold shards, up to `limit`. A node that is down, or whose
-    /// disks have all failed, still counts: a passing failure must not change the shape.
+    /// disks have all failed, still counts: a temporary failure must not change the shape.
     fn member_count(&self, limit: usize) -> usize {
-        let (mut members, mut failed, mut inactive) =
+        let (mut member_nodes, mut nodes_with_failed_disk, mut nodes_with_inactive_disk) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for disk in self.disks.values() {
             if self
@@ -79,18 +82,18 @@ impl ClusterMap {
                 continue;
             }
             match disk.state {
-                DiskState::Up => members.insert(disk.node),
-                DiskState::Poisoned => failed.insert(disk.node),
+                DiskState::Up => member_nodes.insert(disk.node),
+                DiskState::Poisoned => nodes_with_failed_disk.insert(disk.node),
                 DiskState::Draining | DiskState::Held | DiskState::Out => {
-                    inactive.insert(disk.node)
+                    nodes_with_inactive_disk.insert(disk.node)
                 }
             };
-            if members.len() == limit {
+            if member_nodes.len() == limit {
                 return limit;
             }
         }
-        members.extend(failed.difference(&inactive));
-        members.len().min(limit)
+        member_nodes.extend(nodes_with_failed_disk.difference(&nodes_with_inactive_disk));
+        member_nodes.len().min(limit)
     }
 }
 
@@ -104,7 +107,7 @@ mod tests {
         ShardIndex, StripeId, StripeRow, Wire,
     };
 
-    fn add_node(map: &mut ClusterMap, id: u32, disks: u32) {
+    fn add_node(map: &mut ClusterMap, id: u32, disk_count: u32) {
         let (endpoints, rack, state) = (Vec::new(), format!("r{}", id % 2), NodeState::Up);
         map.nodes.insert(
             NodeId(id),
@@ -114,28 +117,29 @@ mod tests {
                 state,
             },
         );
-        for number in 0..disks {
+        for disk_number in 0..disk_count {
             let disk = Disk {
                 node: NodeId(id),
                 weight: 1 + id % 2,
                 state: DiskState::Up,
             };
-            map.disks.insert(DiskId(100 * id + number), disk);
+            map.disks.insert(DiskId(100 * id + disk_number), disk);
         }
     }
 
-    fn cluster(nodes: u32, disks: u32, node_losses: u8) -> ClusterMap {
+    fn cluster(node_count: u32, disks_per_node: u32, node_losses: u8) -> ClusterMap {
         let mut map = ClusterMap {
             node_losses,
             ..ClusterMap::default()
         };
-        (1..=nodes).for_each(|id| add_node(&mut map, id, disks));
+        (1..=node_count).for_each(|id| add_node(&mut map, id, disks_per_node));
         map.groups = plan(&map, 32);
         map
     }
 
-    /// Asserts that the groups survive what is intended, and that the balancer is satisfied.
-    fn assert_settled(map: &ClusterMap) {
+    /// Asserts that the placement groups have the intended node tolerance, and that `rebalance`
+    /// would move no slot.
+    fn assert_tolerant_and_balanced(map: &ClusterMap) {
         let tolerance = map.planned_tolerance(map.shape()).unwrap();
         assert_eq!(
             tolerance.nodes,
@@ -147,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn shape_is_the_widest_that_survives_the_losses() {
+    fn widest_shape_depends_on_node_count_and_node_losses() {
         let data_shards = |losses| {
             (1..=8)
                 .map(|nodes| widest_shape(nodes, losses).data_shards())
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn only_deliberate_changes_alter_the_shape() {
+    fn drain_changes_the_shape_but_failures_and_held_disks_do_not() {
         let mut map = cluster(3, 1, 1);
         map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Down;
         map.disks.get_mut(&DiskId(200)).unwrap().state = DiskState::Poisoned;
@@ -172,7 +176,7 @@ mod tests {
 
     #[test]
     fn groups_keep_the_tolerance_through_upgrade_disk_loss_and_growth() {
-        for (nodes, disks, losses) in [
+        for (node_count, disks_per_node, losses) in [
             (2, 1, 1),
             (2, 5, 1),
             (3, 1, 1),
@@ -183,30 +187,34 @@ mod tests {
             (5, 3, 2),
             (6, 2, 2),
         ] {
-            let map = cluster(nodes, disks, losses);
+            let map = cluster(node_count, disks_per_node, losses);
             assert_eq!(map.intended_node_tolerance(), usize::from(losses));
-            assert_settled(&map);
-            let layout = vec![disks as usize; nodes as usize];
-            let predicted = Tolerance::for_layout(&layout, map.shape());
-            assert_eq!(map.tolerance(map.shape()), Some(predicted), "{layout:?}");
+            assert_tolerant_and_balanced(&map);
+            let layout = vec![disks_per_node as usize; node_count as usize];
+            let predicted_tolerance = Tolerance::for_layout(&layout, map.shape());
+            assert_eq!(
+                map.tolerance(map.shape()),
+                Some(predicted_tolerance),
+                "{layout:?}"
+            );
 
-            let mut map = cluster(nodes, disks, 0);
+            let mut map = cluster(node_count, disks_per_node, 0);
             map.node_losses = losses;
             assert_eq!(
                 refill(&map.groups, &map),
                 map.groups,
-                "only the balancer rearranges"
+                "`refill` must not rearrange groups that lost no disk"
             );
             map.groups = rebalance(&map.groups, &map);
-            assert_settled(&map);
-            if disks > 1 {
+            assert_tolerant_and_balanced(&map);
+            if disks_per_node > 1 {
                 map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
                 map.groups = refill(&map.groups, &map);
                 let tolerance = map.planned_tolerance(map.shape()).unwrap();
                 assert_eq!(tolerance.nodes, usize::from(losses), "{layout:?}");
             }
             let old_shape = map.shape();
-            add_node(&mut map, 9, disks);
+            add_node(&mut map, 9, disks_per_node);
             map.groups = rebalance(&map.groups, &map);
             assert!(map.shape() > old_shape);
             for shape in [old_shape, map.shape()] {
@@ -257,8 +265,9 @@ mod tests {
         }
     }
 
-    /// With 13 working nodes, each placement group has two slots on one node. A 9+4 stripe can be
-    /// spread better than that, but its shards must still return home, or repair never ends.
+    /// With 13 working nodes, each placement group has two slots on one node. A 9+4 stripe can have
+    /// one shard per node, which is better. Its shards must still return home, or repair never
+    /// ends.
     #[test]
     fn narrow_stripes_return_home_while_a_node_has_no_working_disk() {
         let mut map = cluster(14, 1, 1);
@@ -297,9 +306,9 @@ mod tests {
     fn map_keeps_its_encoding_until_stripes_are_shortened() {
         assert_eq!(ClusterMap::default().to_bytes(), [1, 0, 0, 0, 0]);
         let mut map = cluster(3, 1, 0);
-        let earlier_bytes = map.to_bytes();
+        let short_encoding = map.to_bytes();
         map.node_losses = 2;
-        assert!(map.to_bytes().ends_with(&earlier_bytes[1..]));
+        assert!(map.to_bytes().ends_with(&short_encoding[1..]));
         assert_eq!(ClusterMap::from_bytes(&map.to_bytes()), Ok(map));
     }
 }

@@ -10,8 +10,8 @@ use crate::map::{ClusterMap, DiskState, NodeState};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// The disks that may hold slots, and their nodes and racks. All three are identified by
-/// consecutive indexes. A disk is *open* if it may get new slots.
+/// The disks that may hold slots, and their nodes and racks. Disks, nodes and racks are each
+/// identified by a dense index. A disk is *open* if it may get new slots.
 pub(crate) struct FailureDomains {
     pub(crate) disks: Vec<DomainDisk>,
     nodes: Vec<DomainNode>,
@@ -38,7 +38,7 @@ pub(crate) struct DomainDisk {
 
 impl FailureDomains {
     /// Returns the failure domains of the disks that are eligible for slots. Excludes nodes that
-    /// are out, but includes nodes that are down, since those are expected to return.
+    /// are marked out. Includes nodes that are down, since they are expected to return.
     pub(crate) fn for_eligible_disks(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.disks.get(&id).is_some_and(|disk| {
@@ -121,7 +121,7 @@ impl FailureDomains {
         racks
     }
 
-    fn is_open(&self, node: usize) -> bool {
+    fn has_open_disk(&self, node: usize) -> bool {
         !self.nodes[node].open_disks.is_empty()
     }
 
@@ -159,7 +159,7 @@ impl<'a> ShardCounts<'a> {
 
     pub(crate) fn add(&mut self, disk_index: usize) {
         let location = &self.domains.disks[disk_index];
-        if self.per_node[location.node] == 0 && self.domains.is_open(location.node) {
+        if self.per_node[location.node] == 0 && self.domains.has_open_disk(location.node) {
             self.unused_nodes_per_rack[location.rack] -= 1;
         }
         self.per_disk[disk_index] += 1;
@@ -172,7 +172,7 @@ impl<'a> ShardCounts<'a> {
         self.per_disk[disk_index] -= 1;
         self.per_node[location.node] -= 1;
         self.per_rack[location.rack] -= 1;
-        if self.per_node[location.node] == 0 && self.domains.is_open(location.node) {
+        if self.per_node[location.node] == 0 && self.domains.has_open_disk(location.node) {
             self.unused_nodes_per_rack[location.rack] += 1;
         }
     }
@@ -290,13 +290,13 @@ mod tests {
             }
             let domains = FailureDomains::for_in_service_disks(&map);
             for seed in 0..50 {
-                let (mut counts, mut shards) = (ShardCounts::new(&domains), Vec::new());
+                let (mut counts, mut shard_disks) = (ShardCounts::new(&domains), Vec::new());
                 for step in 0..28 {
                     let draw = mix(&[seed, step]) as usize;
                     if step % 3 == 2 {
-                        counts.remove(shards.swap_remove(draw % shards.len()));
+                        counts.remove(shard_disks.swap_remove(draw % shard_disks.len()));
                     } else {
-                        shards.push(draw % domains.disks.len());
+                        shard_disks.push(draw % domains.disks.len());
                         counts.add(draw % domains.disks.len());
                     }
                     let (min_crowding, disks) = counts.least_crowded().unwrap();
@@ -307,7 +307,7 @@ mod tests {
                     );
                     assert_eq!(
                         counts.min_crowding_on_unused_nodes(),
-                        Some(min_crowding).filter(|least| least.0 == 0)
+                        Some(min_crowding).filter(|crowding| crowding.0 == 0)
                     );
                     let is_least_crowded = |disk_index: &usize| {
                         domains.disks[*disk_index].is_open

@@ -6,7 +6,7 @@ use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, NodeId, Override, Shape, StripeRow};
 
 /// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves a stripe readable. The
-/// two are alternatives and do not add up.
+/// stripe survives either that many node losses or that many disk losses, not both together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tolerance {
     /// Number of nodes that can be lost, each with all of its disks.
@@ -21,13 +21,13 @@ impl Tolerance {
         nodes: PARITY_SHARDS,
         disks: PARITY_SHARDS,
     };
-    /// With this many nodes, a cluster can provide any [minimum tolerance](Self::floor), even with
-    /// one disk per node.
+    /// The number of nodes that is enough for the highest possible [minimum
+    /// tolerance](Self::floor), even with one disk per node.
     pub const NODES_FOR_ANY_FLOOR: usize =
         TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
-    /// The tolerance of a stripe, given the location of each shard; `None` if too few are left
-    /// to read it.
+    /// The tolerance of a stripe, given the location of each shard. `None` if too few shards are
+    /// left to read the stripe.
     pub fn for_shards(shards: &[(NodeId, DiskId)], shape: Shape) -> Option<Self> {
         let nodes = losses_survived(shards.iter().map(|(node, _)| node), shape)?;
         Some(Self {
@@ -61,7 +61,7 @@ impl Tolerance {
         Self::for_shards(&shards, shape).unwrap_or_default()
     }
 
-    /// Returns the minimum of both tolerances, for nodes and disks separately.
+    /// Returns the lower node tolerance and the lower disk tolerance of `self` and `other`.
     pub fn min_with(self, other: Self) -> Self {
         Self {
             nodes: self.nodes.min(other.nodes),
@@ -118,8 +118,9 @@ impl ClusterMap {
         )
     }
 
-    /// The current tolerance of all stripes up to this shape that have no overrides; `None` if some
-    /// cannot be read, or if there are no placement groups.
+    /// The lowest current tolerance among stripes that have no overrides and at most as many data
+    /// shards as `shape`. `None` if some such stripes cannot be read, or if there are no placement
+    /// groups.
     pub fn tolerance(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| self.group_tolerance(group, &[], shape))
     }
@@ -128,7 +129,7 @@ impl ClusterMap {
     /// moving.
     pub fn planned_tolerance(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| {
-            self.tolerance_on(shape.shards().map(|index| group.slot(index).disk), shape)
+            self.tolerance_for_disks(shape.shards().map(|index| group.slot(index).disk), shape)
         })
     }
 
@@ -152,10 +153,15 @@ impl ClusterMap {
         shape: Shape,
     ) -> Option<Tolerance> {
         let tolerance_for_holders = |holder: &dyn Fn(&Slot) -> Option<DiskId>| {
-            self.tolerance_on(
+            self.tolerance_for_disks(
                 shape.shards().filter_map(|index| {
-                    match overrides.iter().find(|entry| entry.index == index) {
-                        Some(entry) => Some(entry.disk).filter(|disk| self.is_usable(*disk)),
+                    match overrides
+                        .iter()
+                        .find(|shard_override| shard_override.index == index)
+                    {
+                        Some(shard_override) => {
+                            Some(shard_override.disk).filter(|disk| self.is_usable(*disk))
+                        }
                         None => holder(group.slot(index)),
                     }
                 }),
@@ -173,7 +179,11 @@ impl ClusterMap {
         )
     }
 
-    fn tolerance_on(&self, disks: impl Iterator<Item = DiskId>, shape: Shape) -> Option<Tolerance> {
+    fn tolerance_for_disks(
+        &self,
+        disks: impl Iterator<Item = DiskId>,
+        shape: Shape,
+    ) -> Option<Tolerance> {
         let shards: Vec<_> = disks
             .filter_map(|disk| Some((self.node_of(disk)?, disk)))
             .collect();
@@ -247,11 +257,11 @@ mod tests {
 
     #[test]
     fn minimum_tolerance_needs_enough_nodes_and_enough_disks() {
-        let one_disk = Tolerance { nodes: 0, disks: 1 };
+        let one_disk_tolerance = Tolerance { nodes: 0, disks: 1 };
         assert!(
-            one_disk.fits(&[4], Shape::FULL)
-                && one_disk.fits(&[1, 3], Shape::FULL)
-                && !one_disk.fits(&[3], Shape::FULL)
+            one_disk_tolerance.fits(&[4], Shape::FULL)
+                && one_disk_tolerance.fits(&[1, 3], Shape::FULL)
+                && !one_disk_tolerance.fits(&[3], Shape::FULL)
         );
         let node_or_two_disks = Tolerance { nodes: 1, disks: 2 };
         assert!(

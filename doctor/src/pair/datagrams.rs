@@ -1,4 +1,4 @@
-//! Probes the path MTU with UDP datagrams that must not be fragmented, and that the peer echoes.
+//! Probes the path MTU by sending UDP datagrams with fragmentation disabled, which the peer echoes.
 
 use crate::root::HostRoot;
 use rustix::net::sockopt::{
@@ -52,8 +52,8 @@ pub async fn echo_datagrams(
             Ok((len, source))
                 if source.ip().to_canonical() == peer_ip && datagram.starts_with(&token) =>
             {
-                // Ignore send errors: if the datagram exceeds this host's MTU, the client should
-                // see no echo.
+                // Ignore send errors: if the datagram exceeds this host's MTU, the missing echo is
+                // the correct result for the peer's probe.
                 let _ = socket
                     .send_to(datagram.get(..len).unwrap_or_default(), source)
                     .await;
@@ -111,7 +111,7 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], payload_bytes: usize) ->
             return false;
         }
         let deadline = Instant::now() + ECHO_TIMEOUT.scaled();
-        // Late echoes of earlier probes are recognised by their length.
+        // Ignore late echoes of earlier probes, which have a different length.
         while let Ok(recv_result) = timeout_at(deadline, socket.recv(&mut response)).await {
             match recv_result {
                 Ok(received_bytes) if received_bytes == datagram.len() => return true,
@@ -131,17 +131,17 @@ pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) ->
     let IpAddr::V4(peer_ipv4) = peer_ip else {
         return None;
     };
-    let table = root.read_text("proc/net/route")?;
+    let route_table = root.read_text("proc/net/route")?;
     let parse_hex_ipv4 = |digits: &str| {
         Some(Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes()).to_bits())
     };
-    let routes = table.lines().skip(1).filter_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
+    let routes = route_table.lines().skip(1).filter_map(|line| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
         let (destination, mask) = (
-            parse_hex_ipv4(words.get(1)?)?,
-            parse_hex_ipv4(words.get(7)?)?,
+            parse_hex_ipv4(columns.get(1)?)?,
+            parse_hex_ipv4(columns.get(7)?)?,
         );
-        let interface = (*words.first()?).to_owned();
+        let interface = (*columns.first()?).to_owned();
         (peer_ipv4.to_bits() & mask == destination).then_some((mask, interface))
     });
     routes

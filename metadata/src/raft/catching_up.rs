@@ -1,8 +1,9 @@
 //! Retains the leader's log for replicas that are catching up after a snapshot.
 //!
-//! openraft retains only the entries in flight, but sending a large snapshot takes minutes. If the
-//! entries that follow the snapshot were purged meanwhile, the replica would need another snapshot
-//! right away. On a busy cluster this would repeat forever.
+//! openraft keeps purging the log while it sends a snapshot, and protects only entries that are
+//! being replicated. Sending a large snapshot takes minutes. If the entries that follow the
+//! snapshot were purged meanwhile, the replica would need another snapshot right away. On a busy
+//! cluster this would repeat forever.
 
 use crate::raft_types::LogId;
 use parking_lot::Mutex;
@@ -15,7 +16,8 @@ pub(super) const CAUGHT_UP_LAG_MAX: u64 = 100;
 /// If a replica has received its snapshot but then makes no progress for this long, the log is no
 /// longer retained for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// An interrupted snapshot can be resumed within this time. Afterwards a newer one is sent.
+/// An interrupted snapshot can be resumed within this time. After that, the leader sends a newer
+/// snapshot.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum bytes of log retained for replicas that are catching up, further limited by free disk
@@ -58,8 +60,9 @@ impl CatchUpTracker {
     }
 
     /// Returns the log index after which entries must be retained for the replicas that are
-    /// catching up, or `None` if there are none. This is the lowest matched index, where a snapshot
-    /// in transfer counts as already matched.
+    /// catching up, or `None` if there are none. This is the lowest matched index of those
+    /// replicas. A replica that is still receiving its snapshot counts as having matched the
+    /// snapshot's last entry.
     ///
     /// `replication_progress` holds each replica's matched log id (empty on followers), and
     /// `last_index` is the last index of the local log. Replicas that need entries below
@@ -80,20 +83,22 @@ impl CatchUpTracker {
             if matched_index != progress.matched_index_and_time.0 {
                 progress.matched_index_and_time = (matched_index, now);
             }
-            let is_abandoned = progress
+            let is_transfer_abandoned = progress
                 .interrupted_at
                 .is_some_and(|interrupted_at| now - interrupted_at > RESUME_TIMEOUT.scaled());
-            let is_in_transfer = matched_index < progress.snapshot_index && !is_abandoned;
+            let is_receiving_snapshot =
+                matched_index < progress.snapshot_index && !is_transfer_abandoned;
             let is_behind = matched_index >= progress.snapshot_index
                 && matched_index + CAUGHT_UP_LAG_MAX < last_index
                 && now - progress.matched_index_and_time.1 < STALL_TIMEOUT.scaled();
-            let is_catching_up = is_in_transfer || is_behind;
-            let are_needed_entries_retained = matched_index.max(progress.snapshot_index) >= oldest_retained_index;
+            let is_catching_up = is_receiving_snapshot || is_behind;
+            let are_needed_entries_retained =
+                matched_index.max(progress.snapshot_index) >= oldest_retained_index;
             if is_catching_up && !are_needed_entries_retained {
                 tracing::warn!(
                     replica,
-                    "a lagging replica needs more Raft log than is retained (4 GiB, or the free disk \
-                     space if less); sending it another snapshot"
+                    "a lagging replica needs more Raft log than is retained (at most 4 GiB, \
+                     and at most the free disk space); sending it another snapshot"
                 );
             }
             is_catching_up && are_needed_entries_retained
@@ -110,8 +115,8 @@ impl CatchUpTracker {
     }
 }
 
-/// Tracks the oldest log index that fits within the retention limit, at the granularity of
-/// checkpoints.
+/// Tracks how far back the log can be retained without exceeding the size limit. The result is only
+/// as precise as the checkpoints that `record` adds.
 #[derive(Default)]
 pub(super) struct LogRetention {
     /// Log index and total bytes appended, at each checkpoint.
@@ -120,7 +125,7 @@ pub(super) struct LogRetention {
 }
 
 impl LogRetention {
-    /// Records the current end of the log.
+    /// Adds a checkpoint at the current end of the log.
     pub(super) fn record(&mut self, last_index: u64, appended_bytes: u64) {
         self.checkpoints.push_back((last_index, appended_bytes));
     }
@@ -148,7 +153,7 @@ mod tests {
     use super::*;
     use openraft::CommittedLeaderId;
 
-    fn matching(indexes: &[(u64, u64)]) -> BTreeMap<u64, Option<LogId>> {
+    fn matched_log_ids(indexes: &[(u64, u64)]) -> BTreeMap<u64, Option<LogId>> {
         let log_id_at = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
         indexes
             .iter()
@@ -160,7 +165,12 @@ mod tests {
     fn log_is_retained_until_replica_catches_up() {
         let tracker = CatchUpTracker::default();
         let min_matched = |index, last_index| {
-            tracker.min_matched(&matching(&[(3, index)]), last_index, 0, Instant::now())
+            tracker.min_matched(
+                &matched_log_ids(&[(3, index)]),
+                last_index,
+                0,
+                Instant::now(),
+            )
         };
         assert_eq!(min_matched(10, 5_000), None);
         tracker.start_tracking(3, 5_000);
@@ -197,7 +207,7 @@ mod tests {
         tracker.start_tracking(4, 6_000);
         tracker.start_tracking(5, 7_000);
         let min_matched = |indexes: [u64; 3], oldest_retained_index, now| {
-            let progress = matching(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
+            let progress = matched_log_ids(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
             tracker.min_matched(&progress, 90_000, oldest_retained_index, now)
         };
         assert_eq!(
@@ -224,7 +234,7 @@ mod tests {
     #[test]
     fn log_is_retained_briefly_after_interrupted_snapshot() {
         let (tracker, start) = (CatchUpTracker::default(), Instant::now());
-        let min_matched = |now| tracker.min_matched(&matching(&[(3, 10)]), 90_000, 0, now);
+        let min_matched = |now| tracker.min_matched(&matched_log_ids(&[(3, 10)]), 90_000, 0, now);
         tracker.start_tracking(3, 5_000);
         tracker.mark_interrupted(3, start);
         tracker.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());

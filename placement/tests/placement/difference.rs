@@ -69,17 +69,18 @@ fn map() -> impl Strategy<Value = ClusterMap> {
 
 /// Generates a map that differs slightly from `old_map`.
 fn modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
-    let nodes =
+    let node_changes =
         prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
-    let slots = prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);
+    let slot_changes =
+        prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);
     (
-        nodes,
-        slots,
+        node_changes,
+        slot_changes,
         prop::collection::vec(placement_group(), 0..2),
         0..3_usize,
     )
         .prop_map(
-            move |(nodes, slots, added_groups, removed_group_count): (
+            move |(node_changes, slot_changes, added_groups, removed_group_count): (
                 BTreeMap<NodeId, Option<Node>>,
                 _,
                 _,
@@ -89,14 +90,14 @@ fn modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
                     epoch: Epoch(old_map.epoch.0 + 1),
                     ..old_map.clone()
                 };
-                for (id, node) in nodes {
+                for (id, node) in node_changes {
                     match node {
                         Some(node) => new_map.nodes.insert(id, node),
                         None => new_map.nodes.remove(&id),
                     };
                 }
                 if !new_map.groups.is_empty() {
-                    for (group_selector, index, slot) in slots {
+                    for (group_selector, index, slot) in slot_changes {
                         let group_index = group_selector.index(new_map.groups.len());
                         new_map.groups[group_index].slots[index] = slot;
                     }

@@ -39,9 +39,9 @@ fn cluster(node_count: u32, rack_count: u32) -> ClusterMap {
 
 /// Returns the lowest node tolerance of any placement group, based on the slots' disks.
 fn min_tolerance(map: &ClusterMap) -> Option<usize> {
-    let group_tolerance = |row: &tenfour_placement::PlacementGroup| {
+    let group_tolerance = |group: &tenfour_placement::PlacementGroup| {
         node_tolerance(
-            row.slots.iter().filter_map(|slot| map.node_of(slot.disk)),
+            group.slots.iter().filter_map(|slot| map.node_of(slot.disk)),
             Shape::FULL,
         )
     };
@@ -58,8 +58,8 @@ fn slots_per_disk(map: &ClusterMap) -> BTreeMap<DiskId, usize> {
     slot_counts
 }
 
-/// Applies batches of moves until none remain, repairing each before the next. Returns the number
-/// of moved slots and of batches.
+/// Applies batches of moves until none remain, and marks each batch as repaired before starting the
+/// next. Returns the number of moved slots and the number of batches.
 fn rebalance_in_batches(
     map: &mut ClusterMap,
     max_concurrent: usize,
@@ -213,7 +213,7 @@ fn moving_slots_count_against_the_limit_and_are_not_moved_again() {
     assert!(
         second_batch
             .iter()
-            .all(|step| !moving_slots.contains(&(step.group, step.index)))
+            .all(|slot_move| !moving_slots.contains(&(slot_move.group, slot_move.index)))
     );
 }
 
@@ -292,7 +292,7 @@ fn refill_after_node_loss_moves_only_the_lost_slots() {
         assert!(
             moves
                 .iter()
-                .all(|step| step.from == DiskId(3) && map.accepts_shards(step.to))
+                .all(|slot_move| slot_move.from == DiskId(3) && map.accepts_shards(slot_move.to))
         );
         map.groups = refilled_groups;
         map.groups

@@ -16,14 +16,14 @@ interface CopyDialogProps {
   folder: string;
   entries: Entry[];
   isMove: boolean;
-  /** Called when objects may have changed, even if the job then failed. */
+  /** Called when objects may have changed, even if the job failed. `isComplete` is true if nothing was left out. */
   onChanged: (isComplete: boolean) => void;
   onClose: () => void;
 }
 
 export function CopyDialog({ bucket, folder, entries, isMove, onChanged, onClose }: CopyDialogProps) {
-  const only = entries.length === 1 ? entries[0] : undefined;
-  const originalName = only?.key.slice(folder.length, only.isFolder ? -1 : undefined) ?? "";
+  const singleEntry = entries.length === 1 ? entries[0] : undefined;
+  const originalName = singleEntry?.key.slice(folder.length, singleEntry.isFolder ? -1 : undefined) ?? "";
   const [destination, setDestination] = useState({ bucket, folder, name: originalName });
   const [conflicts, setConflicts] = useState<Set<string>>();
   const [shouldReplace, setShouldReplace] = useState(false);
@@ -37,10 +37,10 @@ export function CopyDialog({ bucket, folder, entries, isMove, onChanged, onClose
     setShouldReplace(false);
   };
   const prefix = destination.folder.replace(/^\/+/, "").replace(/([^/])$/, "$1/");
-  const rename = (key: string) => prefix + destination.name + key.slice(folder.length + originalName.length);
+  const toDestinationKey = (key: string) => prefix + destination.name + key.slice(folder.length + originalName.length);
   const [verb, pastTense] = isMove ? ["Move", "Moved"] : ["Copy", "Copied"];
   const confirm = async () => {
-    const plan = await planCopy(bucket, entries, destination.bucket, rename);
+    const plan = await planCopy(bucket, entries, destination.bucket, toDestinationKey);
     const existing = await findExisting(
       destination.bucket,
       plan.objects.map((object) => object.destination),
@@ -69,7 +69,7 @@ export function CopyDialog({ bucket, folder, entries, isMove, onChanged, onClose
   };
   return (
     <ConfirmDialog
-      title={`${verb} ${only ? `“${originalName}”` : pluralize(entries.length, "entry", "entries")}`}
+      title={`${verb} ${singleEntry ? `“${originalName}”` : pluralize(entries.length, "entry", "entries")}`}
       confirmLabel={verb}
       isDangerous={shouldReplace}
       isIncomplete={!destination.bucket || (Boolean(originalName) && !destination.name)}
@@ -90,7 +90,7 @@ export function CopyDialog({ bucket, folder, entries, isMove, onChanged, onClose
         placeholder="top level"
         autofocus
       />
-      {only && <Field label="Name" value={destination.name} onInput={(name) => update({ name })} />}
+      {singleEntry && <Field label="Name" value={destination.name} onInput={(name) => update({ name })} />}
       {conflicts ? (
         <ConflictChoice
           bucket={destination.bucket}

@@ -14,31 +14,31 @@ interface DeleteDialogProps {
   onClose: () => void;
 }
 
-/** Describes how many objects the folders contain. Lists only one page per folder. */
-async function countObjects(bucket: string, folders: Entry[]): Promise<string> {
-  let sum = 0;
+/** Returns the folders' object count as text. Lists only one page per folder, so large counts are a lower bound. */
+async function describeObjectCount(bucket: string, folders: Entry[]): Promise<string> {
+  let objectCount = 0;
   for (const { key } of folders) {
     const { items, next } = await listObjects({ bucket, prefix: key, recursive: true, limit: KEYS_MAX });
-    sum += items.length;
+    objectCount += items.length;
     if (next) return `more than ${formatCount(KEYS_MAX)} objects`;
   }
-  return pluralize(sum, "object");
+  return pluralize(objectCount, "object");
 }
 
 export function DeleteDialog({ bucket, entries, onDone, onClose }: DeleteDialogProps) {
-  const [deleted, setDeleted] = useState(0);
+  const [deletedCount, setDeletedCount] = useState(0);
   const folders = entries.filter(({ isFolder }) => isFolder);
   const files = entries.filter(({ isFolder }) => !isFolder);
   const isPermanent = files.some(({ version }) => version);
   const folderContents = useLoad(
-    () => countObjects(bucket, folders),
+    () => describeObjectCount(bucket, folders),
     ["object-count", bucket, folders.map(({ key }) => key)],
   );
   const versioningStatus = useLoad(() => getVersioning(bucket), ["versioning", bucket]);
   const onConfirm = async () => {
     for (let start = 0; start < files.length; start += KEYS_MAX)
       await deleteObjects(bucket, files.slice(start, start + KEYS_MAX));
-    for (const { key } of folders) await deletePrefix(bucket, key, setDeleted);
+    for (const { key } of folders) await deletePrefix(bucket, key, setDeletedCount);
     showToast("Deleted.");
     onDone();
   };
@@ -68,7 +68,7 @@ export function DeleteDialog({ bucket, entries, onDone, onClose }: DeleteDialogP
               ? "Unless versioning is enabled for this bucket, this cannot be undone."
               : "This cannot be undone: versioning is not enabled for this bucket."}
       </p>
-      {deleted > 0 && <p role="status">{formatCount(deleted)} deleted…</p>}
+      {deletedCount > 0 && <p role="status">{formatCount(deletedCount)} deleted…</p>}
     </ConfirmDialog>
   );
 }

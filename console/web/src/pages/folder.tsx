@@ -74,7 +74,7 @@ export function Folder({ params, me }: PageProps) {
         <Listing bucket={bucket} folder={folder} can={can} writesElsewhere={isAllowed(me, "s3:PutObject")} />
       )}
       {permissions.value && !can("s3:ListBucket") && (
-        <Unlisted bucket={bucket} folder={folder} can={can} prefixes={permissions.value.prefixes ?? []} />
+        <ListingFallback bucket={bucket} folder={folder} can={can} prefixes={permissions.value.prefixes ?? []} />
       )}
       {dialog === "share" && (
         <ShareDialog
@@ -108,10 +108,10 @@ interface ListingProps {
   can: Can;
 }
 
-/** Replaces the listing for a user who may not list this folder. */
-function Unlisted({ bucket, folder, can, prefixes }: ListingProps & { prefixes: string[] }) {
+/** Shown instead of the listing to a user who may not list this folder. */
+function ListingFallback({ bucket, folder, can, prefixes }: ListingProps & { prefixes: string[] }) {
   const [name, setName] = useState("");
-  const open = (event: Event) => {
+  const openFile = (event: Event) => {
     event.preventDefault();
     navigate("object", { bucket, key: folder + name });
   };
@@ -138,7 +138,7 @@ function Unlisted({ bucket, folder, can, prefixes }: ListingProps & { prefixes: 
         ]}
       />
       {can("s3:GetObject") && (
-        <form class="toolbar" onSubmit={open}>
+        <form class="toolbar" onSubmit={openFile}>
           <Field label="Open a file by name" value={name} onInput={setName} required />
           <button type="submit">Open</button>
         </form>
@@ -152,7 +152,7 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
   const [sort, setSort] = useState(BY_NAME);
   const [showVersions, setShowVersions] = useState(false);
   const [selection, setSelection] = useState(new Set<string>());
-  // The dialog keeps its own entries, since the listing can reload while it is open.
+  // The dialog keeps a copy of the selected entries, because the listing can reload while the dialog is open.
   const [dialog, setDialog] = useState<{ kind: "delete" | "share" | "copy" | "move"; entries: Entry[] }>();
   const prefix = folder + useDebounced(filter);
   // Debounced, so that a batch of uploads does not reload the listing for every file.
@@ -174,20 +174,20 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
   const items = pages.items.filter((entry) => entry.key !== folder || entry.version);
   const isSelected = (entry: Entry) => selection.has(entryId(entry));
   const toggle = (entry: Entry) => {
-    const next = new Set(selection);
-    if (!next.delete(entryId(entry))) next.add(entryId(entry));
-    setSelection(next);
+    const newSelection = new Set(selection);
+    if (!newSelection.delete(entryId(entry))) newSelection.add(entryId(entry));
+    setSelection(newSelection);
   };
   const isAllSelected = items.length > 0 && items.every(isSelected);
   const refresh = () => {
     setSelection(new Set());
     pages.reload();
   };
-  // Actions apply only to what is shown. Entries that a filter, another page or another view hides are deselected.
+  // Actions apply only to visible entries. An entry is deselected when a change of filter, page or view hides it.
   const entries = items.filter(isSelected);
   useEffect(() => {
-    const visible = new Set(pages.items.map(entryId));
-    if (pages.value) setSelection((previous) => new Set([...previous].filter((id) => visible.has(id))));
+    const visibleIds = new Set(pages.items.map(entryId));
+    if (pages.value) setSelection((previous) => new Set([...previous].filter((id) => visibleIds.has(id))));
   }, [pages.value, pages.offset, sort]);
   const canRead = can(showVersions ? "s3:GetObjectVersion" : "s3:GetObject");
   const canDelete = can(showVersions ? "s3:DeleteObjectVersion" : "s3:DeleteObject");
@@ -198,13 +198,13 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
     </button>
   );
   const nameOf = (entry: Entry) => entry.key.slice(folder.length) || "(folder marker)";
-  const link = (entry: Entry) => {
+  const nameLink = (entry: Entry) => {
     const { key, isFolder, version, isDeleteMarker } = entry;
-    const to = isFolder
+    const url = isFolder
       ? href("bucket", { bucket, prefix: key })
       : href("object", { bucket, key, version: isDeleteMarker ? undefined : version });
     return (
-      <a href={to} class={isFolder ? "folder" : undefined}>
+      <a href={url} class={isFolder ? "folder" : undefined}>
         {nameOf(entry)}
       </a>
     );
@@ -273,7 +273,7 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
               />
             ),
           },
-          { label: "Name", sortBy: "name", class: "key", cell: link },
+          { label: "Name", sortBy: "name", class: "key", cell: nameLink },
           {
             label: "Size",
             sortBy: "size",
@@ -305,7 +305,7 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
   );
 }
 
-/** Starts the downloads one at a time: browsers drop those that start simultaneously. */
+/** Starts the downloads one at a time: browsers drop downloads that start simultaneously. */
 async function downloadAll(bucket: string, entries: Entry[]): Promise<void> {
   for (const { key, version } of entries) {
     const link = document.createElement("a");

@@ -39,12 +39,12 @@ export function Hosts({ me }: PageProps) {
   const { value, error, reload } = useCluster();
   const [isConfirming, setConfirming] = useState(false);
   const [filter, setFilter] = useState("");
-  const matches = (node: Node) =>
+  const matchesFilter = (node: Node) =>
     `${node.id} ${nodeHosts(node)} ${node.rack} ${STATES[node.state].label}`.includes(filter);
-  const pages = useLocalPages(value?.nodes.filter(matches) ?? [], PAGE_SIZE, [filter]);
+  const pages = useLocalPages(value?.nodes.filter(matchesFilter) ?? [], PAGE_SIZE, [filter]);
   const replicas = useLoad(getServices, ["services"]).value?.replicas;
   if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading label="Loading cluster status" />;
-  const addWaiting = async () => {
+  const addWaitingNodes = async () => {
     for (const id of value.waiting) showToast(await updateNode(id, "add"));
     reload();
   };
@@ -85,7 +85,7 @@ export function Hosts({ me }: PageProps) {
           </thead>
           <tbody>
             {pages.items.map((node) => (
-              <Row key={node.id} node={node} />
+              <NodeRow key={node.id} node={node} />
             ))}
           </tbody>
         </table>
@@ -99,7 +99,7 @@ export function Hosts({ me }: PageProps) {
         <ConfirmDialog
           title="Add the new disks?"
           confirmLabel="Add disks"
-          onConfirm={addWaiting}
+          onConfirm={addWaitingNodes}
           onClose={() => setConfirming(false)}
         >
           <p>
@@ -112,7 +112,7 @@ export function Hosts({ me }: PageProps) {
   );
 }
 
-function Row({ node }: { node: Node }) {
+function NodeRow({ node }: { node: Node }) {
   const { used, capacity } = nodeUsage(node);
   const percent = capacity ? (used / capacity) * 100 : 0;
   // A lost disk that its node no longer reports has been replaced or removed.

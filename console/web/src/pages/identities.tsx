@@ -24,7 +24,7 @@ const NAME_HINTS = {
   Group: "Add members and attach policies next.",
   Role: "A new role has no access until you attach a policy.",
 };
-const TRUST_TEMPLATE = {
+const TRUST_POLICY_TEMPLATE = {
   Version: "2012-10-17",
   Statement: [{ Effect: "Allow", Principal: { AWS: "arn:aws:iam::000000000000:user/NAME" }, Action: "sts:AssumeRole" }],
 };
@@ -34,7 +34,7 @@ export const entityHref = ({ kind, name }: EntityRef): string => href(kind.toLow
 export const listableKinds = (me: Whoami): EntityKind[] => KINDS.filter((kind) => isAllowed(me, `iam:List${kind}s`));
 export const managesOwnKeys = (me: Whoami): boolean => me.arn.includes(":user/") && isAllowed(me, "iam:ListAccessKeys");
 
-/** IAM rejects session credentials, so its pages need the secret key. */
+/** Renders `children` once the secret key is available. IAM pages need it, because IAM rejects session credentials. */
 export function WithSecretKey({ children }: { children: ComponentChildren }) {
   const [, rerender] = useState(0);
   if (getSignInKeys()) return <>{children}</>;
@@ -47,10 +47,10 @@ export function WithSecretKey({ children }: { children: ComponentChildren }) {
 }
 
 export function Identities({ kind, me }: { kind: EntityKind; me: Whoami }) {
-  const tabs = listableKinds(me).map((other) => ({
-    label: `${other}s`,
-    href: href(listPage(other)),
-    isCurrent: other === kind,
+  const tabs = listableKinds(me).map((tabKind) => ({
+    label: `${tabKind}s`,
+    href: href(listPage(tabKind)),
+    isCurrent: tabKind === kind,
   }));
   return (
     <>
@@ -102,7 +102,7 @@ function EntityList({ kind, me }: { kind: EntityKind; me: Whoami }) {
 
 function NewEntity({ kind, onClose }: { kind: EntityKind; onClose: () => void }) {
   const [name, setName] = useState("");
-  const [trustPolicy, setTrustPolicy] = useState(JSON.stringify(TRUST_TEMPLATE, null, 2));
+  const [trustPolicy, setTrustPolicy] = useState(JSON.stringify(TRUST_POLICY_TEMPLATE, null, 2));
   const isRole = kind === "Role";
   const create = async () => {
     await createEntity({ kind, name: name.trim() }, isRole ? trustPolicy : undefined);

@@ -99,12 +99,12 @@ function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: 
       canAdd && can(`iam:List${otherKind}s`) ? (await listEntities(otherKind, undefined, KEYS_MAX)).items : [],
     ["candidates", otherKind],
   );
-  const [added, setAdded] = useState("");
+  const [nameToAdd, setNameToAdd] = useState("");
   const [error, run] = useAction(pages.reload);
   const groupAndUser = (other: string): [string, string] => (isGroup ? [name, other] : [other, name]);
   const add = (event: Event) => {
     event.preventDefault();
-    void run(() => addMember(...groupAndUser(added.trim())).then(() => setAdded("")));
+    void run(() => addMember(...groupAndUser(nameToAdd.trim())).then(() => setNameToAdd("")));
   };
   return (
     <Section title={isGroup ? "Members" : "Groups"}>
@@ -132,11 +132,11 @@ function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: 
         <form class="toolbar" onSubmit={add}>
           <Field
             label={otherKind}
-            value={added}
-            onInput={setAdded}
+            value={nameToAdd}
+            onInput={setNameToAdd}
             list={candidates.value?.map((other) => other.name).filter((other) => !pages.items.includes(other)) ?? []}
           />
-          <button type="submit" disabled={!added.trim()}>
+          <button type="submit" disabled={!nameToAdd.trim()}>
             {isGroup ? "Add member" : "Add to group"}
           </button>
         </form>
@@ -146,11 +146,11 @@ function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: 
 }
 
 function RoleSettings({ name, can }: { name: string; can: Can }) {
-  const saved = useLoad(() => getRole(name), ["role", name]);
+  const loadedRole = useLoad(() => getRole(name), ["role", name]);
   const [settings, setSettings] = useState<{ description: string; seconds: string }>();
   const [trustDraft, setTrustDraft] = useState<string>();
-  const role = saved.value;
-  if (!role) return <Pending load={saved} />;
+  const role = loadedRole.value;
+  if (!role) return <Pending load={loadedRole} />;
   return (
     <>
       <div class="panel">
@@ -183,7 +183,7 @@ function RoleSettings({ name, can }: { name: string; can: Can }) {
         <ConfirmDialog
           title={`Edit ${name}`}
           confirmLabel="Save"
-          onConfirm={() => updateRole(name, settings.description, Number(settings.seconds)).then(saved.reload)}
+          onConfirm={() => updateRole(name, settings.description, Number(settings.seconds)).then(loadedRole.reload)}
           onClose={() => setSettings(undefined)}
         >
           <Field
@@ -208,7 +208,7 @@ function RoleSettings({ name, can }: { name: string; can: Can }) {
           title={`Trust policy of ${name}`}
           confirmLabel="Save"
           isWide
-          onConfirm={() => setTrustPolicy(name, trustDraft).then(saved.reload)}
+          onConfirm={() => setTrustPolicy(name, trustDraft).then(loadedRole.reload)}
           onClose={() => setTrustDraft(undefined)}
         >
           <Field label="Trust policy" rows={14} value={trustDraft} onInput={setTrustDraft} />

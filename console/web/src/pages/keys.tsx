@@ -10,15 +10,15 @@ import { AdminCommand } from "./advice.tsx";
 import { useCluster } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 
-const MANAGE_KEYS = "tenfour:ManageKeys";
+const MANAGE_KEYS_ACTION = "tenfour:ManageKeys";
 
-const formatSeconds = (seconds: number | null): string => formatDateTime(new Date((seconds ?? 0) * 1000));
-const lastRotation = (key: KmsKey): string => (key.versions > 1 ? formatSeconds(key.rotated_s) : "never");
+const formatUnixTime = (seconds: number | null): string => formatDateTime(new Date((seconds ?? 0) * 1000));
+const lastRotation = (key: KmsKey): string => (key.versions > 1 ? formatUnixTime(key.rotated_s) : "never");
 
 function keyStatus({ state, delete_at_s: deleteAt }: KmsKey) {
   if (state === "pending-deletion")
     return (
-      <Status kind="critical">{deleteAt ? `to be deleted on ${formatSeconds(deleteAt)}` : "pending deletion"}</Status>
+      <Status kind="critical">{deleteAt ? `to be deleted on ${formatUnixTime(deleteAt)}` : "pending deletion"}</Status>
     );
   return <Status kind={state === "enabled" ? "ok" : "warning"}>{state}</Status>;
 }
@@ -38,7 +38,7 @@ export function Keys({ me }: PageProps) {
       <p class="muted">
         The cluster's own keys, for SSE-S3 and SSE-KMS. Keys of Vault and AWS KMS are managed in those services.
       </p>
-      {isAllowed(me, MANAGE_KEYS) && (
+      {isAllowed(me, MANAGE_KEYS_ACTION) && (
         <div class="toolbar">
           <button type="button" class="primary" onClick={() => setDraft({ id: "", description: "" })}>
             New key
@@ -56,7 +56,7 @@ export function Keys({ me }: PageProps) {
           { label: "Key", class: "key", cell: ({ id }) => <a href={href("key", { id })}>{id}</a> },
           { label: "State", cell: keyStatus },
           { label: "Description", class: "wide-only key", cell: ({ description }) => description },
-          { label: "Created", class: "wide-only nowrap", cell: (key) => formatSeconds(key.created_s) },
+          { label: "Created", class: "wide-only nowrap", cell: (key) => formatUnixTime(key.created_s) },
           { label: "Last rotated", cell: lastRotation },
         ]}
       />
@@ -119,7 +119,7 @@ function availableActions({ state, restricted }: KmsKey): KeyAction[] {
 export function KeyPage({ params, me }: PageProps) {
   const id = params.id ?? "";
   const cluster = useCluster();
-  const [pending, setPending] = useState<KeyAction>();
+  const [pendingAction, setPendingAction] = useState<KeyAction>();
   const [typedId, setTypedId] = useState("");
   const key = cluster.value?.encryption_keys.find((candidate) => candidate.id === id);
   const apply = async (action: KeyAction) => {
@@ -128,7 +128,7 @@ export function KeyPage({ params, me }: PageProps) {
     cluster.reload();
   };
   const close = () => {
-    setPending(undefined);
+    setPendingAction(undefined);
     setTypedId("");
   };
   return (
@@ -149,14 +149,14 @@ export function KeyPage({ params, me }: PageProps) {
                 "May be used by",
                 key.restricted ? "Users whose policies allow it" : "Everybody who may read or write the object",
               ],
-              ["Created", formatSeconds(key.created_s)],
+              ["Created", formatUnixTime(key.created_s)],
               ["Last rotated", lastRotation(key)],
               ["Versions", key.versions],
             ]}
           />
         </div>
       )}
-      {key && isAllowed(me, MANAGE_KEYS) && (
+      {key && isAllowed(me, MANAGE_KEYS_ACTION) && (
         <Section title="Actions">
           <ul class="action-list">
             {availableActions(key).map((action) => (
@@ -164,7 +164,7 @@ export function KeyPage({ params, me }: PageProps) {
                 <button
                   type="button"
                   class={ACTIONS[action].isDangerous ? "danger" : ""}
-                  onClick={() => setPending(action)}
+                  onClick={() => setPendingAction(action)}
                 >
                   {ACTIONS[action].label}
                 </button>
@@ -174,17 +174,17 @@ export function KeyPage({ params, me }: PageProps) {
           </ul>
         </Section>
       )}
-      {pending && (
+      {pendingAction && (
         <ConfirmDialog
-          title={`${ACTIONS[pending].label}: ${id}`}
-          confirmLabel={ACTIONS[pending].label}
-          isDangerous={Boolean(ACTIONS[pending].isDangerous)}
-          isIncomplete={pending === "delete" && typedId !== id}
-          onConfirm={() => apply(pending)}
+          title={`${ACTIONS[pendingAction].label}: ${id}`}
+          confirmLabel={ACTIONS[pendingAction].label}
+          isDangerous={Boolean(ACTIONS[pendingAction].isDangerous)}
+          isIncomplete={pendingAction === "delete" && typedId !== id}
+          onConfirm={() => apply(pendingAction)}
           onClose={close}
         >
-          <p>{ACTIONS[pending].effect}</p>
-          {pending === "delete" && (
+          <p>{ACTIONS[pendingAction].effect}</p>
+          {pendingAction === "delete" && (
             <>
               <p>
                 To count these objects first:

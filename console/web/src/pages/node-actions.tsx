@@ -8,7 +8,7 @@ import { nodeUsage } from "./hosts.tsx";
 
 interface ActionSpec {
   action: NodeAction;
-  /** The label of the action's button, and of the dialog's. */
+  /** The label of both the action's button and the dialog's confirm button. */
   confirmLabel: string;
   title: string;
   /** Shown next to the button: when to use the action. */
@@ -20,15 +20,15 @@ interface ActionSpec {
 }
 
 export function availableActions(node: Node): ActionSpec[] {
-  const usedBytes = formatBytes(nodeUsage(node).used);
+  const usedSize = formatBytes(nodeUsage(node).used);
   const remove: ActionSpec = {
     action: "remove",
     confirmLabel: "Remove permanently",
     title: `Permanently remove node ${node.id}?`,
     hint: "Use this if the node and its disks are permanently lost.",
-    confirmation: `Node ${node.id} is permanently removed from the cluster, and its data (${usedBytes}) is rebuilt immediately from the other nodes. The request is rejected if objects would be lost.`,
+    confirmation: `Node ${node.id} is permanently removed from the cluster, and its data (${usedSize}) is rebuilt immediately from the other nodes. The request is rejected if objects would be lost.`,
     isDangerous: true,
-    // If all its disks are already marked lost, the rebuild has started, and the removal needs no force.
+    // If all the node's disks are already marked lost, the rebuild has started, so the removal does not need `force`.
     options: node.targets.every((disk) => disk.state === "lost") ? {} : { force: true },
   };
   const drain: ActionSpec = {
@@ -36,14 +36,14 @@ export function availableActions(node: Node): ActionSpec[] {
     confirmLabel: "Drain",
     title: `Drain node ${node.id}?`,
     hint: "Move all its data to other nodes, before decommissioning or long maintenance.",
-    confirmation: `The data on node ${node.id} (${usedBytes}) moves to the other nodes. The node keeps serving until the move completes, so clients are not affected. You can then remove the node or cancel the drain.`,
+    confirmation: `The data on node ${node.id} (${usedSize}) moves to the other nodes. The node keeps serving until the move completes, so clients are not affected. You can then remove the node or cancel the drain.`,
   };
   const replace: ActionSpec = {
     action: "replace",
     confirmLabel: "Replace with a new node",
     title: `Replace node ${node.id}?`,
     hint: "Copy its data directly to a new node.",
-    confirmation: `The data on node ${node.id} (${usedBytes}) is copied to the new node; no other data moves. The old node keeps serving until the copy completes, and is then empty.`,
+    confirmation: `The data on node ${node.id} (${usedSize}) is copied to the new node; no other data moves. The old node keeps serving until the copy completes, and is then empty.`,
   };
   const cancelDrain: ActionSpec = {
     action: "add",
@@ -95,8 +95,8 @@ export function availableActions(node: Node): ActionSpec[] {
 export function NodeActions({ node, cluster, onDone }: { node: Node; cluster: Cluster; onDone: () => void }) {
   const [pending, setPending] = useState<ActionSpec>();
   const [selectedId, setSelectedId] = useState("");
-  const waiting = cluster.nodes.filter(({ state }) => state === "waiting").map(({ id }) => id);
-  const replacementId = selectedId || String(waiting[0] ?? "");
+  const waitingIds = cluster.nodes.filter(({ state }) => state === "waiting").map(({ id }) => id);
+  const replacementId = selectedId || String(waitingIds[0] ?? "");
   const onConfirm = async (overrides: Record<string, true>) => {
     if (!pending) return;
     const options = {
@@ -137,11 +137,11 @@ export function NodeActions({ node, cluster, onDone }: { node: Node; cluster: Cl
               cluster.
             </p>
           )}
-          {pending.action === "replace" && waiting.length > 0 && (
+          {pending.action === "replace" && waitingIds.length > 0 && (
             <Select
               label="New node"
               value={replacementId}
-              options={waiting.map((id) => [String(id), `Node ${id}`])}
+              options={waitingIds.map((id) => [String(id), `Node ${id}`])}
               onChange={setSelectedId}
             />
           )}

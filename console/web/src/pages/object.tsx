@@ -34,13 +34,13 @@ export function ObjectPage({ params, me }: PageProps) {
   const folder = key.slice(0, key.lastIndexOf("/") + 1);
   const [pending, setPending] = useState<"delete" | "share" | "copy" | "move">();
   const { can } = usePermissions({ bucket, prefix: key, key });
-  /** S3 has separate actions for a specific version, such as `s3:DeleteObjectVersion`. */
+  /** Like `can`, but checks the versioned action, such as `s3:DeleteObjectVersion`, if a version is selected. */
   const canForVersion = (action: string) => can(version ? action.replace("Object", "ObjectVersion") : action);
   const canCopy = !version && (can("s3:PutObject") || isAllowed(me, "s3:PutObject"));
   const isNotFound = info.error instanceof ApiError && info.error.status === 404;
   const entry: Entry = { key, isFolder: false, bytes: info.value?.bytes ?? 0, version };
-  // Sign the URL on click: one that was signed at render time may have expired.
-  const save = (event: { currentTarget: HTMLAnchorElement }) => {
+  // Sign the URL on click, because a URL signed at render time may have expired by then.
+  const signUrl = (event: { currentTarget: HTMLAnchorElement }) => {
     event.currentTarget.href = downloadUrl(bucket, key, version);
   };
   return (
@@ -62,7 +62,7 @@ export function ObjectPage({ params, me }: PageProps) {
             {version && <Status kind="plain">version {version}</Status>}
           </p>
           <div class="toolbar">
-            <a class="button primary" href={href("object", { bucket, key })} download={baseName(key)} onClick={save}>
+            <a class="button primary" href={href("object", { bucket, key })} download={baseName(key)} onClick={signUrl}>
               Download
             </a>
             <button type="button" onClick={() => setPending("share")}>
@@ -156,10 +156,10 @@ function Versions({ bucket, objectKey: key, selectedVersion, can, reload }: Vers
     const { items } = await listVersions({ bucket, prefix: key, recursive: true, limit: 100 });
     return items.filter((entry) => entry.key === key);
   }, ["versions", bucket, key]);
-  const status = useLoad(() => getVersioning(bucket), ["versioning", bucket, pending?.version]);
+  const versioning = useLoad(() => getVersioning(bucket), ["versioning", bucket, pending?.version]);
   // Nothing to show for a single version, such as the “null” version in an unversioned bucket.
   if (!history.value || (history.value.length < 2 && !history.value[0]?.isDeleteMarker)) return null;
-  const mayReplaceNull = !pending?.isDeleteMarker && !status.isLoading && status.value !== "Enabled";
+  const mayReplaceNullVersion = !pending?.isDeleteMarker && !versioning.isLoading && versioning.value !== "Enabled";
   const onConfirm = async () => {
     if (!pending?.version) return;
     let hasAcl = true;
@@ -205,8 +205,8 @@ function Versions({ bucket, objectKey: key, selectedVersion, can, reload }: Vers
         <ConfirmDialog
           title={pending.isDeleteMarker ? "Undelete this file?" : "Restore this version?"}
           confirmLabel={pending.isDeleteMarker ? "Undelete" : "Restore"}
-          isDangerous={mayReplaceNull}
-          isIncomplete={status.isLoading}
+          isDangerous={mayReplaceNullVersion}
+          isIncomplete={versioning.isLoading}
           onConfirm={onConfirm}
           onClose={() => setPending(undefined)}
         >
@@ -215,9 +215,9 @@ function Versions({ bucket, objectKey: key, selectedVersion, can, reload }: Vers
               ? "This removes the delete marker, so the previous version becomes current again."
               : `A copy of the version from ${formatTimestamp(pending.modified)} becomes the current one, with its encryption, storage class, ACL, tags and metadata.`}
           </p>
-          {mayReplaceNull && (
+          {mayReplaceNullVersion && (
             <p class="notice">
-              {status.value ? "Versioning is suspended, so" : "If versioning is suspended,"} the copy permanently
+              {versioning.value ? "Versioning is suspended, so" : "If versioning is suspended,"} the copy permanently
               replaces the version with the id “null”, if there is one. That may be the current version.
             </p>
           )}

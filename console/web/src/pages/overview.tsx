@@ -19,13 +19,13 @@ export function Overview() {
     <>
       {!value && !error && <Loading label="Loading cluster status" />}
       {Boolean(error) && <ErrorNotice error={error} retry={reload} />}
-      {value && <Report cluster={value} />}
+      {value && <HealthReport cluster={value} />}
       <TrafficSection />
     </>
   );
 }
 
-function Report({ cluster }: { cluster: Cluster }) {
+function HealthReport({ cluster }: { cluster: Cluster }) {
   const { state, sentence } = cluster.health;
   return (
     <>
@@ -60,10 +60,12 @@ function describeOutage(node: Node, outAfterMs: number | null): string {
   return `${summary}. If it stays down for ${formatDuration(outAfterMs / 1000)}, its data is rebuilt on the other nodes.`;
 }
 
-/** Health notes that duplicate the entries with buttons below. Must match the wording in the crate `report`. */
-const DUPLICATE_NOTES = /^(disk (is )?out of service|new disks (are )?wait|node \d+ was taken out)/i;
+/**
+ * Matches health notes that `Problems` already lists as separate entries. Must match the wording in the `report` crate.
+ */
+const DUPLICATE_NOTE_PATTERN = /^(disk (is )?out of service|new disks (are )?wait|node \d+ was taken out)/i;
 
-/** Notes are written for a terminal: in lower case, and with commands in backticks. */
+/** Converts a health note from its terminal format (lower case, commands in backticks) to a sentence in HTML. */
 const formatNote = (note: string) =>
   `${note.charAt(0).toUpperCase()}${note.slice(1).replace(/\.$/, "")}.`
     .split("`")
@@ -71,11 +73,11 @@ const formatNote = (note: string) =>
 
 function Problems({ cluster }: { cluster: Cluster }) {
   const downNodes = cluster.nodes.filter((node) => node.state === "DOWN" || node.state === "out");
-  const disks = cluster.nodes
+  const failedDisks = cluster.nodes
     .filter((node) => !downNodes.includes(node))
     .flatMap((node) => node.targets.filter((disk) => disk.healthy === false).map((disk) => ({ node, disk })));
-  const notes = cluster.health.notes.filter((note) => !DUPLICATE_NOTES.test(note));
-  if (downNodes.length + disks.length + notes.length + cluster.waiting.length === 0) return null;
+  const notes = cluster.health.notes.filter((note) => !DUPLICATE_NOTE_PATTERN.test(note));
+  if (downNodes.length + failedDisks.length + notes.length + cluster.waiting.length === 0) return null;
   return (
     <section aria-labelledby="problems">
       <h2 id="problems">Problems</h2>
@@ -90,7 +92,7 @@ function Problems({ cluster }: { cluster: Cluster }) {
             </a>
           </li>
         ))}
-        {disks.map(({ node, disk }) => (
+        {failedDisks.map(({ node, disk }) => (
           <li key={`disk-${disk.id}`}>
             <p>
               <strong>

@@ -5,7 +5,7 @@ import { getVersioning } from "../lib/settings.ts";
 import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
 
-const LISTED_MAX = 5;
+const SHOWN_MAX = 5;
 
 interface ConflictProps {
   bucket: string;
@@ -17,7 +17,7 @@ interface ConflictProps {
 export function ConflictChoice({ bucket, existing, shouldReplace, onChange }: ConflictProps) {
   const versioning = useLoad(() => getVersioning(bucket), ["versioning", bucket]).value;
   const pronoun = existing.size === 1 ? "it" : "them";
-  const outcome =
+  const replacementNote =
     versioning === "Enabled"
       ? "Versioning is enabled, so replaced files can be restored."
       : versioning === undefined
@@ -31,11 +31,11 @@ export function ConflictChoice({ bucket, existing, shouldReplace, onChange }: Co
       <ul class="key">
         {[...existing]
           .sort()
-          .slice(0, LISTED_MAX)
+          .slice(0, SHOWN_MAX)
           .map((key) => (
             <li key={key}>{key}</li>
           ))}
-        {existing.size > LISTED_MAX && <li class="muted">and {formatCount(existing.size - LISTED_MAX)} more</li>}
+        {existing.size > SHOWN_MAX && <li class="muted">and {formatCount(existing.size - SHOWN_MAX)} more</li>}
       </ul>
       <div class="choice" role="radiogroup" aria-label="Existing files">
         {[false, true].map((isReplace) => (
@@ -50,7 +50,7 @@ export function ConflictChoice({ bucket, existing, shouldReplace, onChange }: Co
           </label>
         ))}
       </div>
-      <p class="muted">{outcome}</p>
+      <p class="muted">{replacementNote}</p>
     </>
   );
 }

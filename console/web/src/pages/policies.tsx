@@ -15,7 +15,7 @@ import { ErrorNotice, Field, Pending, Section, Select } from "../ui/components.t
 import { ConfirmDialog, Dialog } from "../ui/dialog.tsx";
 import { type Can, useAction, useLoad } from "../ui/load.ts";
 
-const TEMPLATE = {
+const POLICY_TEMPLATE = {
   Version: "2012-10-17",
   Statement: [
     { Effect: "Allow", Action: "s3:ListBucket", Resource: "arn:aws:s3:::BUCKET" },
@@ -37,8 +37,8 @@ export function Policies({ entity, can }: { entity: EntityRef; can: Can }) {
   const [error, run] = useAction(policies.reload);
   const [selectedArn, setSelectedArn] = useState("");
   const [opened, setOpened] = useState<{ name: string; text: string; isNew: boolean }>();
-  const [removing, setRemoving] = useState<string>();
-  const open = (name: string) =>
+  const [policyToRemove, setPolicyToRemove] = useState<string>();
+  const openPolicy = (name: string) =>
     run(async () => setOpened({ name, text: await getInlinePolicy(entity, name), isNew: false }));
   const { attached = [], inline = [], attachable = [] } = policies.value ?? {};
   const isNameTaken = Boolean(opened?.isNew && inline.includes(opened.name));
@@ -66,12 +66,12 @@ export function Policies({ entity, can }: { entity: EntityRef; can: Can }) {
             </span>
             <span class="row-actions">
               {canChange("Get") && (
-                <button type="button" aria-label={`${openLabel} ${name}`} onClick={() => open(name)}>
+                <button type="button" aria-label={`${openLabel} ${name}`} onClick={() => openPolicy(name)}>
                   {openLabel}
                 </button>
               )}
               {canChange("Delete") && (
-                <button type="button" aria-label={`Remove ${name}`} onClick={() => setRemoving(name)}>
+                <button type="button" aria-label={`Remove ${name}`} onClick={() => setPolicyToRemove(name)}>
                   Remove
                 </button>
               )}
@@ -100,7 +100,7 @@ export function Policies({ entity, can }: { entity: EntityRef; can: Can }) {
         {policies.value && canChange("Put") && (
           <button
             type="button"
-            onClick={() => setOpened({ name: "", text: JSON.stringify(TEMPLATE, null, 2), isNew: true })}
+            onClick={() => setOpened({ name: "", text: JSON.stringify(POLICY_TEMPLATE, null, 2), isNew: true })}
           >
             Create inline policy
           </button>
@@ -132,13 +132,13 @@ export function Policies({ entity, can }: { entity: EntityRef; can: Can }) {
           <Field label="Policy" rows={16} value={opened.text} onInput={(text) => setOpened({ ...opened, text })} />
         </ConfirmDialog>
       )}
-      {removing && (
+      {policyToRemove && (
         <ConfirmDialog
-          title={`Remove ${removing}?`}
+          title={`Remove ${policyToRemove}?`}
           confirmLabel="Remove"
           isDangerous
-          onConfirm={() => deleteInlinePolicy(entity, removing).then(policies.reload)}
-          onClose={() => setRemoving(undefined)}
+          onConfirm={() => deleteInlinePolicy(entity, policyToRemove).then(policies.reload)}
+          onClose={() => setPolicyToRemove(undefined)}
         >
           <p>An inline policy is not stored anywhere else, so it cannot be attached again.</p>
         </ConfirmDialog>

@@ -9,7 +9,7 @@ import { ErrorNotice, Loading } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
 
 const TEXT_BYTES = 256 << 10;
-const ROWS = 100;
+const CSV_ROWS_MAX = 100;
 
 function formatJson(text: string): string {
   try {
@@ -29,7 +29,7 @@ interface PreviewProps {
 export function Preview(props: PreviewProps) {
   const { bucket, objectKey: key, version, info } = props;
   const kind = previewKind(info.type, key);
-  const [source] = useState(() =>
+  const [mediaUrl] = useState(() =>
     kind === "text" ? "" : sameOriginLink({ bucket, key, query: { versionId: version } }),
   );
   const [hasFailed, setFailed] = useState(false);
@@ -38,11 +38,11 @@ export function Preview(props: PreviewProps) {
   const handleError = () => setFailed(true);
   return (
     <section aria-label="Preview" class="preview">
-      {kind === "image" && <img src={source} alt={key} onError={handleError} />}
+      {kind === "image" && <img src={mediaUrl} alt={key} onError={handleError} />}
       {/* biome-ignore lint/a11y/useMediaCaption: uploaded files have no captions */}
-      {kind === "video" && <video src={source} controls preload="metadata" onError={handleError} />}
+      {kind === "video" && <video src={mediaUrl} controls preload="metadata" onError={handleError} />}
       {/* biome-ignore lint/a11y/useMediaCaption: uploaded files have no captions */}
-      {kind === "audio" && <audio src={source} controls preload="metadata" onError={handleError} />}
+      {kind === "audio" && <audio src={mediaUrl} controls preload="metadata" onError={handleError} />}
       {kind === "text" && <TextPreview {...props} />}
     </section>
   );
@@ -60,7 +60,7 @@ function TextPreview({ bucket, objectKey: key, version, info }: PreviewProps) {
   return (
     <>
       {isTable ? (
-        <Table rows={parseCsv(value.text, ROWS, isTruncated)} />
+        <Table rows={parseCsv(value.text, CSV_ROWS_MAX, isTruncated)} />
       ) : (
         <pre>{isJson ? formatJson(value.text) : value.text}</pre>
       )}
@@ -70,7 +70,7 @@ function TextPreview({ bucket, objectKey: key, version, info }: PreviewProps) {
 }
 
 function Table({ rows: [head, ...body] }: { rows: string[][] }) {
-  // Rows and cells have no identity other than their index.
+  // Use indexes as keys, because rows and cells have no other identity.
   return (
     <div class="scrollable">
       <table>

@@ -20,12 +20,12 @@ export function Requests() {
   const [errorsOnly, setErrorsOnly] = useState(false);
   const [expandedId, setExpandedId] = useState<string>();
   const { value, error, reload } = useLoad(getAuditLog, ["audit"], isPaused || expandedId ? 0 : POLL_INTERVAL_MS);
-  const matches = (entry: AuditEntry) =>
+  const matchesFilter = (entry: AuditEntry) =>
     (!errorsOnly || (entry.status ?? 500) >= 400) &&
     `${principalOf(entry)} ${entry.access_key} ${actionOf(entry)} ${resourceOf(entry)} ${entry.source} ${entry.error} ${entry.request_id}`
       .toLowerCase()
       .includes(filter.toLowerCase());
-  const entries = value?.filter(matches) ?? [];
+  const entries = value?.filter(matchesFilter) ?? [];
   return (
     <>
       <Heading>Recent requests</Heading>

@@ -12,7 +12,10 @@ import { useCluster } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 
 const POLL_INTERVAL_MS = 5000;
-/** As in `tenfour status`. Gateways send a heartbeat every ten seconds. */
+/**
+ * A gateway without a heartbeat for this long is shown as not responding, as in `tenfour status`. Gateways send a
+ * heartbeat every ten seconds.
+ */
 const GATEWAY_SILENCE_MS = 45_000;
 const BACKUPS_PER_PAGE = 10;
 
@@ -42,8 +45,8 @@ export function Services({ me }: PageProps) {
 
 function replicaStatus({ id, groups }: Replica) {
   if (id === null) return <Status kind="critical">not responding</Status>;
-  const lag = Math.max(0, ...groups.map((group) => group.entries_behind));
-  if (lag > 0) return <Status kind="warning">{pluralize(lag, "entry", "entries")} behind</Status>;
+  const entriesBehind = Math.max(0, ...groups.map((group) => group.entries_behind));
+  if (entriesBehind > 0) return <Status kind="warning">{pluralize(entriesBehind, "entry", "entries")} behind</Status>;
   return groups.some(({ voter }) => voter) ? (
     <Status kind="ok">up</Status>
   ) : (
@@ -52,7 +55,7 @@ function replicaStatus({ id, groups }: Replica) {
 }
 
 function Replicas({ replicas }: { replicas: Replica[] }) {
-  const groupNames = (groups: Replica["groups"]) => groups.map(({ group }) => group).join(", ") || "–";
+  const formatGroupIds = (groups: Replica["groups"]) => groups.map(({ group }) => group).join(", ") || "–";
   return (
     <Section title="Metadata replicas">
       <Table
@@ -62,11 +65,11 @@ function Replicas({ replicas }: { replicas: Replica[] }) {
           { label: "Replica", class: "nowrap", cell: ({ id }) => (id === null ? "–" : `meta-${id}`) },
           { label: "State", cell: replicaStatus },
           { label: "Address", class: "key", cell: ({ address }) => address },
-          { label: "Groups", class: "wide-only", cell: ({ groups }) => groupNames(groups) },
+          { label: "Groups", class: "wide-only", cell: ({ groups }) => formatGroupIds(groups) },
           {
             label: "Leads",
             class: "wide-only",
-            cell: ({ groups }) => groupNames(groups.filter(({ leader }) => leader)),
+            cell: ({ groups }) => formatGroupIds(groups.filter(({ leader }) => leader)),
           },
         ]}
       />
@@ -149,7 +152,7 @@ function Backups({ backups, canBackUp, reload }: { backups: Backup[]; canBackUp:
     setBusy(false);
   };
   const pages = useLocalPages(backups, BACKUPS_PER_PAGE, []);
-  const age = (backup: Backup) => formatDuration((now().getTime() - backup.taken_ms) / 1000);
+  const formatAge = (backup: Backup) => formatDuration((now().getTime() - backup.taken_ms) / 1000);
   return (
     <Section title="Metadata backups">
       <p class="muted">
@@ -166,7 +169,7 @@ function Backups({ backups, canBackUp, reload }: { backups: Backup[]; canBackUp:
         rowKey={(backup) => backup.number}
         columns={[
           { label: "Taken", class: "nowrap", cell: (backup) => formatTimestamp(new Date(backup.taken_ms)) },
-          { label: "Age", cell: age },
+          { label: "Age", cell: formatAge },
           { label: "Number", class: "number wide-only", cell: (backup) => backup.number },
           { label: "Size", class: "number", cell: (backup) => formatBytes(backup.bytes) },
         ]}

@@ -16,16 +16,19 @@ const LIFETIMES = [
   { seconds: 86_400, label: "1 day" },
   { seconds: 604_800, label: "1 week" },
 ];
-/** Longer share pages would be unusable. */
+/** Maximum number of files on a share page. A longer page would be unusable. */
 const FILES_MAX = 10_000;
 
-/** Credentials that stay valid for `seconds`, if any: a link expires with the credentials that signed it. */
+/**
+ * Returns credentials that stay valid for `seconds`, if there are any. A link stops working when the credentials that
+ * signed it expire.
+ */
 export function keysFor(seconds: number): Keys | undefined {
   const signInKeys = getSignInKeys();
   if (signInKeys && !signInKeys.token) return signInKeys;
-  const active = session.value;
-  const remainingMs = (active?.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
-  return active && remainingMs >= seconds * 1000 ? active.keys : undefined;
+  const activeSession = session.value;
+  const remainingMs = (activeSession?.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
+  return activeSession && remainingMs >= seconds * 1000 ? activeSession.keys : undefined;
 }
 
 const LOOPBACK_HOST = /^(localhost|127\.|\[::1\])/;
@@ -108,7 +111,7 @@ interface FileProps {
 }
 
 function FileLink({ bucket, objectKey, seconds, keys, version }: FileProps) {
-  // The URL contains its signing time, so keep it in state to stop it from changing on every render.
+  // Keep the URL in state. It contains its signing time, so it would otherwise change on every render.
   const [link, setLink] = useState<{ inputs: string; url: string; error?: unknown; expires: Date }>();
   const inputs = JSON.stringify([bucket, objectKey, seconds, keys.accessKey, version]);
   if (link?.inputs !== inputs) {
@@ -134,13 +137,13 @@ function FileLink({ bucket, objectKey, seconds, keys, version }: FileProps) {
 }
 
 async function listFiles(bucket: string, entries: Entry[], onProgress: (count: number) => void): Promise<Entry[]> {
-  const all = entries.filter(({ isFolder }) => !isFolder);
+  const allFiles = entries.filter(({ isFolder }) => !isFolder);
   for (const { key: prefix } of entries.filter(({ isFolder }) => isFolder)) {
     for (let token: string | undefined; ; ) {
       const { items, next } = await listObjects({ bucket, prefix, recursive: true, limit: KEYS_MAX, token });
-      all.push(...items.filter(({ key }) => !key.endsWith("/") && !isSharePage(key)));
-      onProgress(all.length);
-      if (all.length > FILES_MAX) {
+      allFiles.push(...items.filter(({ key }) => !key.endsWith("/") && !isSharePage(key)));
+      onProgress(allFiles.length);
+      if (allFiles.length > FILES_MAX) {
         throw new ApiError(
           "TooMany",
           `Cannot share more than ${pluralize(FILES_MAX, "file")}. Share a subfolder, or grant a user read access.`,
@@ -151,8 +154,8 @@ async function listFiles(bucket: string, entries: Entry[], onProgress: (count: n
       token = next;
     }
   }
-  if (!all.length) throw new ApiError("Empty", "There are no files to share.", 400);
-  return all;
+  if (!allFiles.length) throw new ApiError("Empty", "There are no files to share.", 400);
+  return allFiles;
 }
 
 interface FolderProps {
@@ -164,7 +167,7 @@ interface FolderProps {
 }
 
 interface FolderLinkState {
-  /** The link to the share page, once it is stored. */
+  /** The link to the share page, once the page is stored in the bucket. */
   url?: string;
   /** The share page as a download, if the user is not allowed to store it. */
   blobUrl?: string;
@@ -181,9 +184,9 @@ function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
     setError(undefined);
     setFileCount(0);
     try {
-      const all = await listFiles(bucket, entries, setFileCount);
+      const fileEntries = await listFiles(bucket, entries, setFileCount);
       const expires = new Date(Date.now() + seconds * 1000);
-      const files: SharedFile[] = all.map((entry) => ({
+      const files: SharedFile[] = fileEntries.map((entry) => ({
         name: entry.key.slice(folder.length),
         bytes: entry.bytes,
         modified: entry.modified,

@@ -31,7 +31,7 @@ export function SignIn() {
   const [error, setError] = useState<unknown>();
   const [isBusy, setBusy] = useState(Boolean(callbackParams));
 
-  const attempt = async (work: () => Promise<void>) => {
+  const runSignInStep = async (work: () => Promise<void>) => {
     setBusy(true);
     setError(undefined);
     await work().catch(setError);
@@ -39,7 +39,7 @@ export function SignIn() {
   };
   useEffect(() => {
     document.title = "Sign in – tenfour";
-    void attempt(async () => {
+    void runSignInStep(async () => {
       await loadSignInInfo();
       if (callbackParams?.size) {
         const params = new URLSearchParams(callbackParams);
@@ -52,7 +52,7 @@ export function SignIn() {
   const submit = (event: Event) => {
     event.preventDefault();
     const keys = { accessKey: accessKey.trim(), secretKey: secretKey.trim() };
-    void attempt(() => signIn(token.trim() ? { ...keys, token: token.trim() } : keys));
+    void runSignInStep(() => signIn(token.trim() ? { ...keys, token: token.trim() } : keys));
   };
   return (
     <main class="standalone">

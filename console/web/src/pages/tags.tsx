@@ -6,7 +6,7 @@ import { useAction, useLoad } from "../ui/load.ts";
 type Tag = [string, string];
 
 interface TagsProps {
-  /** Identifies the bucket or object; the tags are reloaded when it changes. */
+  /** Identifies the bucket or object. The tags are reloaded when this key changes. */
   cacheKey: string;
   load: () => Promise<Tag[]>;
   /** Undefined if the user may not change the tags. */

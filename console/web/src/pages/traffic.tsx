@@ -8,12 +8,12 @@ import { Pending, Section, Select } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
 
-/** The interval at which the gateway takes samples. */
+/** Matches the interval at which the gateway takes samples. */
 const POLL_INTERVAL_MS = 5000;
 const PERIODS = { 900: "15 minutes", 3600: "1 hour", 86400: "1 day", 604800: "1 week" };
-/** Charts of a gateway that has just started cover at least this long. */
+/** Minimum time span of a chart, for a gateway that has just started. */
 const SPAN_MIN_MS = 120_000;
-const OPERATIONS_MAX = 12;
+const SHOWN_OPERATIONS_MAX = 12;
 
 export function TrafficSection() {
   const [seconds, setSeconds] = useState("900");
@@ -37,7 +37,7 @@ export function TrafficSection() {
       <Pending load={history} />
       {history.value && <Charts points={history.value} />}
       <Table
-        rows={traffic?.rates.slice(0, OPERATIONS_MAX) ?? []}
+        rows={traffic?.rates.slice(0, SHOWN_OPERATIONS_MAX) ?? []}
         rowKey={(rate) => rate.operation}
         columns={[
           { label: "Operation", cell: (rate) => rate.operation },

@@ -4,11 +4,11 @@ import { formatBytes, formatDuration, pluralize } from "../lib/format.ts";
 import { useStore } from "../lib/store.ts";
 import { cancel, clearFinished, isActive, resume, type Upload, uploads } from "../lib/uploads.ts";
 
-/** Keeps the panel usable when thousands of files are queued. */
+/** Maximum number of uploads shown, so that the panel stays usable when thousands of files are queued. */
 const MAX_LISTED = 50;
 /** The panel closes this long after all uploads have succeeded. */
 const AUTO_CLOSE_MS = 10_000;
-const ORDER = { failed: 0, running: 1, waiting: 2, cancelled: 3, done: 4 };
+const STATE_ORDER = { failed: 0, running: 1, waiting: 2, cancelled: 3, done: 4 };
 
 /** Bytes per second over the last ten seconds. */
 function useSpeed(sent: number): number {
@@ -40,7 +40,7 @@ export function UploadList() {
     : failed
       ? `${pluralize(failed, "file")} failed`
       : `${pluralize(done, "file")} uploaded`;
-  const sorted = [...all].sort((a, b) => ORDER[a.state] - ORDER[b.state] || a.number - b.number);
+  const sorted = [...all].sort((a, b) => STATE_ORDER[a.state] - STATE_ORDER[b.state] || a.number - b.number);
   return (
     <aside class="uploads" aria-label="Uploads">
       <p class="sr-only" role="status">
@@ -63,7 +63,7 @@ export function UploadList() {
       {!isCollapsed && (
         <ul>
           {sorted.slice(0, MAX_LISTED).map((upload) => (
-            <Row key={upload.number} upload={upload} />
+            <UploadRow key={upload.number} upload={upload} />
           ))}
           {sorted.length > MAX_LISTED && (
             <li class="muted">and {pluralize(sorted.length - MAX_LISTED, "other file")}</li>
@@ -74,7 +74,7 @@ export function UploadList() {
   );
 }
 
-function Row({ upload }: { upload: Upload }) {
+function UploadRow({ upload }: { upload: Upload }) {
   const { file, key, sent, state, error } = upload;
   const size = file.size;
   const labels = {

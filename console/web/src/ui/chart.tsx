@@ -11,10 +11,10 @@ const DAY_MS = 86_400_000;
 interface ChartProps<Point> {
   title: string;
   points: Point[];
-  /** Null leaves a gap. */
+  /** The lines to draw. A null value leaves a gap in its line. */
   series: { label: string; value: (point: Point) => number | null }[];
   format: (value: number) => string;
-  /** The value axis reaches at least this far, so that an idle system does not magnify noise. */
+  /** The value axis reaches at least this far, so that small fluctuations on an idle system do not fill the chart. */
   minRange: number;
   isBinary?: boolean;
   startMs: number;
@@ -49,12 +49,12 @@ export function Chart<Point extends { time_ms: number }>(props: ChartProps<Point
   const [plotWidth, plotBottom] = [width - MARGIN.left - MARGIN.right, HEIGHT - MARGIN.bottom];
   const x = (timeMs: number) => MARGIN.left + ((timeMs - startMs) / (endMs - startMs)) * plotWidth;
   const y = (value: number) => plotBottom - (value / (ticks.at(-1) ?? 1)) * (plotBottom - MARGIN.top);
-  const distance = (point: Point) => Math.abs(point.time_ms - (pointerMs ?? endMs));
+  const distanceMs = (point: Point) => Math.abs(point.time_ms - (pointerMs ?? endMs));
   const focused = points.reduce<Point | undefined>(
-    (best, point) => (best && distance(best) < distance(point) ? best : point),
+    (best, point) => (best && distanceMs(best) < distanceMs(point) ? best : point),
     undefined,
   );
-  // Each run starts with a line of no length, so that a single value between gaps shows as a dot.
+  // Start each unbroken segment with a zero-length line, so that a single value between two gaps shows as a dot.
   const path = (value: (point: Point) => number | null) =>
     points
       .map((point, index) => {

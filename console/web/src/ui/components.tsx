@@ -163,7 +163,10 @@ export function Checkbox({
   );
 }
 
-/** Chooses any number of `options`, which are pairs of value and label. Values without an option are offered too. */
+/**
+ * Checkboxes for `options`, which are pairs of value and label. A selected value that is not among the `options` also
+ * gets a checkbox.
+ */
 export function CheckboxGroup({
   label,
   options,
@@ -175,12 +178,12 @@ export function CheckboxGroup({
   values: string[];
   onChange: (values: string[]) => void;
 }) {
-  const offered = useRef(new Map(options)).current;
-  for (const value of values) if (!offered.has(value)) offered.set(value, value);
+  const labelsByValue = useRef(new Map(options)).current;
+  for (const value of values) if (!labelsByValue.has(value)) labelsByValue.set(value, value);
   return (
     <fieldset class="choice">
       <legend>{label}</legend>
-      {[...offered].map(([value, text]) => (
+      {[...labelsByValue].map(([value, text]) => (
         <Checkbox
           key={value}
           checked={values.includes(value)}
@@ -218,7 +221,7 @@ export function Tabs({ label, tabs }: { label: string; tabs: { label: string; hr
   );
 }
 
-/** Pairs of name and value. Those without a value are left out. */
+/** A list of names and values. Items without a value are omitted. */
 export function DetailList({ items }: { items: [string, ComponentChildren][] }) {
   return (
     <dl class="list">
@@ -234,7 +237,7 @@ export function DetailList({ items }: { items: [string, ComponentChildren][] }) 
   );
 }
 
-/** Shown in place of data that has not arrived: its error, or a loading message. */
+/** Shows the error of a failed load, or a loading message until the data arrives. */
 export function Pending({ load }: { load: Loaded<unknown> }) {
   if (load.error) return <ErrorNotice error={load.error} retry={load.reload} />;
   return load.value === undefined ? <Loading /> : null;

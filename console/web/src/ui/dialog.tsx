@@ -17,7 +17,8 @@ export function Dialog({ title, onClose, children, isWide }: DialogProps) {
   useEffect(() => {
     const opener = document.activeElement;
     ref.current?.showModal();
-    // `showModal` focuses the close button, and a field could not take the focus while the dialog was closed.
+    // Focus the autofocus field now. It could not take the focus while the dialog was closed, and `showModal` focuses
+    // the close button.
     ref.current?.querySelector<HTMLElement>("[data-autofocus]")?.focus();
     return () => {
       if (opener instanceof HTMLElement) opener.focus();
@@ -42,7 +43,10 @@ interface ConfirmDialogProps {
   children: ComponentChildren;
   confirmLabel: string;
   isDangerous?: boolean;
-  /** Performs the action. `overrides` holds the override options that the user has checked. If it returns `false`, the dialog stays open. */
+  /**
+   * Performs the action. `overrides` holds the override options, such as `force`, that the user has checked. The dialog
+   * stays open if the promise resolves to `false`.
+   */
   onConfirm: (overrides: Record<string, true>) => Promise<unknown>;
   onClose: () => void;
   /** Disables the confirm button while required input is missing. */
@@ -50,12 +54,12 @@ interface ConfirmDialogProps {
   isWide?: boolean;
 }
 
-const OVERRIDES: Record<string, string> = {
+const OVERRIDE_LABELS: Record<string, string> = {
   force: "Proceed anyway",
   accept_loss: "Proceed anyway: I accept the loss of these objects",
 };
 
-/** Confirms an action. If it fails with an error that can be overridden, offers a checkbox for that. */
+/** Confirms an action. If the action fails with an error that can be overridden, offers a checkbox to override it. */
 export function ConfirmDialog({
   title,
   children,
@@ -99,7 +103,7 @@ export function ConfirmDialog({
               checked={Boolean(overrides[requiredOverride])}
               onChange={(event) => setOverride(event.currentTarget.checked)}
             />
-            {OVERRIDES[requiredOverride] ?? requiredOverride}
+            {OVERRIDE_LABELS[requiredOverride] ?? requiredOverride}
           </label>
         )}
         <div class="actions">

@@ -12,20 +12,20 @@ export interface Loaded<T> {
   reload: () => void;
 }
 
-/** Loads whenever an input changes, and every `intervalMs` if that is set. Pauses while the tab is hidden. */
+/** Loads whenever an input changes. If `intervalMs` is set, also polls at that interval while the tab is visible. */
 export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: Inputs, intervalMs = 0): Loaded<T> {
   const [state, setState] = useState<{ key: string; value?: T; error?: unknown; isLoading: boolean }>({
     key: "",
     isLoading: true,
   });
-  const [attempt, setAttempt] = useState(0);
+  const [reloadCount, setReloadCount] = useState(0);
   const key = JSON.stringify(inputs);
   useEffect(() => {
     const controller = new AbortController();
     let timer: ReturnType<typeof setTimeout> | undefined;
     const poll = async () => {
       timer = undefined;
-      // Only polling pauses: a single load would never be repeated.
+      // In a hidden tab, skip only polls. A one-time load must run, because nothing would retry it.
       if (!document.hidden || !intervalMs) {
         setState((previous) => (previous.key === key ? { ...previous, isLoading: true } : { key, isLoading: true }));
         try {
@@ -50,8 +50,8 @@ export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: In
       clearTimeout(timer);
       document.removeEventListener("visibilitychange", onVisible);
     };
-  }, [key, attempt, intervalMs]);
-  const reload = useCallback(() => setAttempt((count) => count + 1), []);
+  }, [key, reloadCount, intervalMs]);
+  const reload = useCallback(() => setReloadCount((count) => count + 1), []);
   const isCurrent = state.key === key;
   return {
     value: isCurrent ? state.value : undefined,
@@ -74,10 +74,10 @@ export type Pages<T> = Loaded<Page<T>> & Paging<T>;
 /** A paginated listing. Returns to the first page when an input changes. */
 export function usePages<T>(load: (token: string | undefined) => Promise<Page<T>>, inputs: Inputs): Pages<T> {
   const key = JSON.stringify(inputs);
-  const first = { token: undefined as string | undefined, offset: 0 };
-  const [position, setPosition] = useState({ key, visited: [first] });
-  const visited = position.key === key ? position.visited : [first];
-  const { token, offset } = visited.at(-1) ?? first;
+  const firstPage = { token: undefined as string | undefined, offset: 0 };
+  const [position, setPosition] = useState({ key, visited: [firstPage] });
+  const visited = position.key === key ? position.visited : [firstPage];
+  const { token, offset } = visited.at(-1) ?? firstPage;
   const loaded = useLoad(() => load(token), [key, token]);
   const { items, next } = loaded.value ?? { items: [] };
   return {
@@ -104,10 +104,13 @@ export function useLocalPages<T>(all: T[], size: number, inputs: Inputs): Paging
   };
 }
 
-/** Servers list only by name, so any other order needs the whole listing, up to this many items. */
+/**
+ * Maximum number of items to load for sorting. The server lists only by name, so the console must load the whole
+ * listing to sort it in any other order.
+ */
 export const SORTED_ITEMS_MAX = 10_000;
 
-/** Like `usePages`, in any order. `isPartial` is set if the listing was too long to sort completely. */
+/** Like `usePages`, but sorted by `sort`. `isPartial` is set if the listing was too long to sort completely. */
 export function useSortedPages<T>(
   load: (token: string | undefined, limit: number) => Promise<Page<T>>,
   inputs: Inputs,
@@ -129,14 +132,17 @@ export function useSortedPages<T>(
 /** Whether the user may perform an action. */
 export type Can = (action: string) => boolean;
 
-/** What the user may do in a bucket, or with a user, group or role. Until that is known, nothing is offered. */
+/**
+ * What the user may do in a bucket, or with a user, group or role. `can` returns false until the permissions have
+ * loaded.
+ */
 export function usePermissions(scope: PermissionScope) {
   const loaded = useLoad(() => getPermissions(scope), ["permissions", scope]);
   const can: Can = (action) => loaded.value?.actions.includes(action) ?? false;
   return { ...loaded, can };
 }
 
-/** Runs changes, keeps the last error for display, and calls `onDone` after each success. */
+/** Returns the last error, for display, and a function that runs a change and calls `onDone` if it succeeds. */
 export function useAction(onDone: () => void): [unknown, (change: () => Promise<unknown>) => Promise<void>] {
   const [error, setError] = useState<unknown>();
   const run = async (change: () => Promise<unknown>) => {

@@ -8,14 +8,14 @@ export interface Column<Row> {
   label: string;
   cell: (row: Row) => ComponentChildren;
   class?: string;
-  /** Makes the column sortable, under this name. */
+  /** Makes the column sortable. The value identifies the column in `Sort.column`. */
   sortBy?: string;
   /** Replaces the label in the header. */
   header?: ComponentChildren;
 }
 
 interface TableProps<Row> {
-  /** The first column that is not a `select` column names the row. `false` entries are left out. */
+  /** The first column whose class is not `select` is the row header. `false` entries are omitted. */
   columns: (Column<Row> | false)[];
   rows: Row[];
   rowKey: (row: Row, index: number) => string | number;
@@ -33,11 +33,11 @@ export function actionsColumn<Row>(cell: Column<Row>["cell"]): Column<Row> {
 
 export function Table<Row>({ columns, rows, rowKey, isSelected, sort, onSort, isPartial }: TableProps<Row>) {
   if (!rows.length) return null;
-  const shown = columns.filter((column) => column !== false);
-  const nameColumn = shown.find((column) => column.class !== "select");
-  const header = ({ label, header, sortBy, class: className }: Column<Row>) => {
+  const shownColumns = columns.filter((column) => column !== false);
+  const nameColumn = shownColumns.find((column) => column.class !== "select");
+  const headerCell = ({ label, header, sortBy, class: className }: Column<Row>) => {
     const isSorted = sortBy !== undefined && sort?.column === sortBy;
-    // Sizes and dates start with the largest and newest.
+    // The first click sorts names in ascending order, and sizes and dates in descending order.
     const isDescending = isSorted ? !sort.isDescending : sortBy !== "name";
     const order = isSorted ? (sort.isDescending ? "descending" : "ascending") : undefined;
     return (
@@ -62,12 +62,12 @@ export function Table<Row>({ columns, rows, rowKey, isSelected, sort, onSort, is
       <div class="scrollable">
         <table>
           <thead>
-            <tr>{shown.map(header)}</tr>
+            <tr>{shownColumns.map(headerCell)}</tr>
           </thead>
           <tbody>
             {rows.map((row, index) => (
               <tr key={rowKey(row, index)} class={isSelected?.(row) ? "is-selected" : undefined}>
-                {shown.map((column) =>
+                {shownColumns.map((column) =>
                   column === nameColumn ? (
                     <th key={column.label} scope="row" class={column.class}>
                       {column.cell(row)}

@@ -1,4 +1,4 @@
-// Shows whether a user may perform an action, and which policy decides.
+// Shows whether a user may perform an action, and which policy allows or denies it.
 import { useState } from "preact/hooks";
 import { type AccessDecision, explainAccess, type Whoami } from "../../lib/admin.ts";
 import { ErrorNotice, Field, Status } from "../../ui/components.tsx";

@@ -19,9 +19,9 @@ export function EncryptionSettings({ bucket, me, can }: SettingProps) {
   const [isEditing, setEditing] = useState(false);
   const save = async (encryption: Encryption) => {
     await setEncryption(bucket, encryption);
-    const isEnforced = !encryption.algorithm && (await getEncryption(bucket)).algorithm;
+    const isEnforcedByCluster = !encryption.algorithm && (await getEncryption(bucket)).algorithm;
     showToast(
-      isEnforced
+      isEnforcedByCluster
         ? "Default removed. SSE-S3 still applies, because this cluster encrypts every object."
         : "Default encryption saved.",
     );

@@ -20,7 +20,10 @@ import type { SettingProps } from "./props.ts";
 import { loadUsage, Quota } from "./quota.tsx";
 import { VersioningSettings } from "./versioning.tsx";
 
-/** A tab needs any one of its `actions`. The quota is not an S3 setting, and is shown to those who see the usage. */
+/**
+ * A tab is shown if the user may perform any of its `actions`. The quota tab has none, because a quota is not an S3
+ * setting. It is shown to users who may see the bucket's usage.
+ */
 const TABS: { id: string; label: string; component: ComponentType<SettingProps>; actions: string[] }[] = [
   {
     id: "general",

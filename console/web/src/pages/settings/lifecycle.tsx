@@ -22,12 +22,12 @@ function describeScope({ prefix, tags, largerThan, smallerThan }: LifecycleRule)
 
 function describeActions(rule: LifecycleRule): string[] {
   const after = (days: string) => `after ${pluralize(Number(days), "day")}`;
-  const kept = rule.keptVersions && `, except the newest ${rule.keptVersions}`;
+  const keptVersionsNote = rule.keptVersions && `, except the newest ${rule.keptVersions}`;
   return [
     rule.expirationDays && `Expire objects ${after(rule.expirationDays)}`,
     rule.expirationDate && `Expire objects from ${rule.expirationDate}`,
     rule.removesDeleteMarkers ? "Remove expired delete markers" : "",
-    rule.noncurrentDays && `Delete noncurrent versions ${after(rule.noncurrentDays)}${kept}`,
+    rule.noncurrentDays && `Delete noncurrent versions ${after(rule.noncurrentDays)}${keptVersionsNote}`,
     rule.uploadDays && `Abort incomplete uploads ${after(rule.uploadDays)}`,
   ].filter(Boolean);
 }
@@ -61,7 +61,7 @@ export function Lifecycle({ bucket, can }: SettingProps) {
   );
 }
 
-const EXPIRATIONS = {
+const EXPIRATION_CHOICES = {
   never: "Do not expire",
   days: "Expire after a number of days",
   date: "Expire from a date",
@@ -99,7 +99,7 @@ function RuleForm({ rule, update }: RuleFormProps<LifecycleRule>) {
         <Select
           label="Current versions"
           value={expiration}
-          options={Object.entries(EXPIRATIONS)}
+          options={Object.entries(EXPIRATION_CHOICES)}
           onChange={chooseExpiration}
         />
         {expiration === "days" && (

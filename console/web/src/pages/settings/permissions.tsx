@@ -8,23 +8,23 @@ import { AccessCheck } from "./access-check.tsx";
 import type { SettingProps } from "./props.ts";
 
 function policyTemplates(bucket: string): Record<string, unknown> {
-  const statement = (principal: unknown, write: boolean) => ({
+  const policyFor = (principal: unknown, allowsWrite: boolean) => ({
     Version: "2012-10-17",
     Statement: [
       { Effect: "Allow", Principal: principal, Action: "s3:ListBucket", Resource: `arn:aws:s3:::${bucket}` },
       {
         Effect: "Allow",
         Principal: principal,
-        Action: write ? ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"] : "s3:GetObject",
+        Action: allowsWrite ? ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"] : "s3:GetObject",
         Resource: `arn:aws:s3:::${bucket}/*`,
       },
     ],
   });
   const user = { AWS: "arn:aws:iam::000000000000:user/NAME" };
   return {
-    "Read-only for one user": statement(user, false),
-    "Read and write for one user": statement(user, true),
-    "Public read": statement("*", false),
+    "Read-only for one user": policyFor(user, false),
+    "Read and write for one user": policyFor(user, true),
+    "Public read": policyFor("*", false),
   };
 }
 
@@ -42,11 +42,11 @@ export function Permissions({ bucket, me, can }: SettingProps) {
 
 function Policy({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
   const saved = useLoad(() => getPolicy(bucket), ["policy", bucket]);
-  const [edited, setEdited] = useState<string>();
-  const text = edited ?? saved.value ?? "";
+  const [draftText, setDraftText] = useState<string>();
+  const text = draftText ?? saved.value ?? "";
   const [error, run] = useAction(() => {
     showToast(text.trim() ? "Policy saved." : "Policy removed.");
-    setEdited(undefined);
+    setDraftText(undefined);
     saved.reload();
   });
   const save = (event: Event) => {
@@ -66,24 +66,24 @@ function Policy({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
             label="Policy"
             value={text}
             rows={text ? 16 : 4}
-            onInput={setEdited}
+            onInput={setDraftText}
             hint="An IAM policy in JSON. Leave it empty to remove the policy."
           />
           <p class="toolbar">
             <span>Templates:</span>
             {Object.entries(policyTemplates(bucket)).map(([label, template]) => (
-              <button type="button" key={label} onClick={() => setEdited(JSON.stringify(template, null, 2))}>
+              <button type="button" key={label} onClick={() => setDraftText(JSON.stringify(template, null, 2))}>
                 {label}
               </button>
             ))}
           </p>
           <ErrorNotice error={error} />
-          {edited !== undefined && edited !== saved.value && (
+          {draftText !== undefined && draftText !== saved.value && (
             <p class="toolbar">
               <button type="submit" class="primary">
                 Save policy
               </button>
-              <button type="button" onClick={() => setEdited(undefined)}>
+              <button type="button" onClick={() => setDraftText(undefined)}>
                 Discard changes
               </button>
             </p>

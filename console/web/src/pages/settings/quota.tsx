@@ -13,13 +13,13 @@ const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"].map((name, power): [s
   name,
 ]);
 
-/** Null if the user may not see the bucket's usage. */
+/** Loads a bucket's usage and quota. Returns null if the user may not see them. */
 export async function loadUsage(bucket: string): Promise<Usage | null> {
   const { items } = await listBuckets(bucket, undefined, 1);
   return items.find(({ name }) => name === bucket)?.usage ?? null;
 }
 
-function describeUse(used: number, limit: number | null, format: (value: number) => string) {
+function describeUsage(used: number, limit: number | null, format: (value: number) => string) {
   if (limit === null) return `${format(used)}, no limit`;
   const label = `${format(used)} of ${format(limit)}`;
   return (
@@ -42,8 +42,8 @@ export function Quota({ bucket, me }: SettingProps) {
         <div class="panel">
           <DetailList
             items={[
-              ["Size", describeUse(value.bytes, value.quota_bytes, formatBytes)],
-              ["Objects", describeUse(value.objects, value.quota_objects, formatCount)],
+              ["Size", describeUsage(value.bytes, value.quota_bytes, formatBytes)],
+              ["Objects", describeUsage(value.objects, value.quota_objects, formatCount)],
             ]}
           />
         </div>
@@ -72,7 +72,7 @@ function QuotaDialog({
   onClose: () => void;
 }) {
   const savedBytes = usage.quota_bytes;
-  // The largest unit that shows the saved limit exactly.
+  // Start with the largest unit in which the saved limit is a whole number.
   const [unit, setUnit] = useState(
     () =>
       (savedBytes ? UNITS.findLast(([bytes]) => savedBytes % Number(bytes) === 0)?.[0] : undefined) ?? String(2 ** 30),

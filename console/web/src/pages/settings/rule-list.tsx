@@ -1,4 +1,4 @@
-// A bucket setting that is a list of rules, with dialogs to add, edit and remove one.
+// A bucket setting that is a list of rules, with dialogs to add, edit and remove a rule.
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { changeRule, getRules, type RuleFormat } from "../../lib/rules.ts";
@@ -18,7 +18,7 @@ interface RuleListProps<Rule> {
   columns: Column<Rule>[];
   canEdit: boolean;
   emptyText: string;
-  /** The initial values of a new rule; undefined if none can be added. */
+  /** The initial values of a new rule; undefined if no rule can be added. */
   newRule: Rule | undefined;
   isComplete: (rule: Rule) => boolean;
   form: (props: RuleFormProps<Rule>) => ComponentChildren;
@@ -28,18 +28,18 @@ export function RuleList<Rule extends { id: string }>(props: RuleListProps<Rule>
   const { bucket, format, columns, canEdit, emptyText, newRule, isComplete, form } = props;
   const rules = useLoad(() => getRules(bucket, format), [format.subresource, bucket]);
   const [editing, setEditing] = useState<{ saved?: Rule; draft: Rule }>();
-  const [removing, setRemoving] = useState<Rule>();
+  const [ruleToRemove, setRuleToRemove] = useState<Rule>();
   const save = async (before: Rule | undefined, after: Rule | undefined) => {
     await changeRule(bucket, format, before, after);
     showToast(after ? "Rule saved." : "Rule removed.");
     rules.reload();
   };
-  const buttons = (rule: Rule) => (
+  const ruleButtons = (rule: Rule) => (
     <>
       <button type="button" aria-label={`Edit ${rule.id}`} onClick={() => setEditing({ saved: rule, draft: rule })}>
         Edit
       </button>
-      <button type="button" aria-label={`Remove ${rule.id}`} onClick={() => setRemoving(rule)}>
+      <button type="button" aria-label={`Remove ${rule.id}`} onClick={() => setRuleToRemove(rule)}>
         Remove
       </button>
     </>
@@ -49,7 +49,7 @@ export function RuleList<Rule extends { id: string }>(props: RuleListProps<Rule>
       <Pending load={rules} />
       {rules.value?.length === 0 && <p class="empty">{emptyText}</p>}
       <Table
-        columns={[...columns, canEdit && actionsColumn(buttons)]}
+        columns={[...columns, canEdit && actionsColumn(ruleButtons)]}
         rows={rules.value ?? []}
         rowKey={(_, index) => index}
       />
@@ -74,13 +74,13 @@ export function RuleList<Rule extends { id: string }>(props: RuleListProps<Rule>
           })}
         </ConfirmDialog>
       )}
-      {removing && (
+      {ruleToRemove && (
         <ConfirmDialog
-          title={removing.id ? `Remove the rule “${removing.id}”?` : "Remove this rule?"}
+          title={ruleToRemove.id ? `Remove the rule “${ruleToRemove.id}”?` : "Remove this rule?"}
           confirmLabel="Remove"
           isDangerous
-          onConfirm={() => save(removing, undefined)}
-          onClose={() => setRemoving(undefined)}
+          onConfirm={() => save(ruleToRemove, undefined)}
+          onClose={() => setRuleToRemove(undefined)}
         >
           <p>It stops applying immediately. The bucket's other rules are kept.</p>
         </ConfirmDialog>
