@@ -16,7 +16,7 @@ use tenfour_node::store::SUPERBLOCK;
 use tenfour_report::units::ByteSize;
 
 const TOPIC: &str = "disks";
-/// Minimum free space of a metadata replica. With less, its writes will soon fail.
+/// Minimum free space of a metadata replica. Below this, the replica's writes will soon fail.
 const METADATA_FREE_BYTES_MIN: u64 = 1 << 30;
 const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
@@ -24,16 +24,16 @@ const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", 
 pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
     let mounts = read_mounts(&root.path("/"));
     let mut findings = Vec::new();
-    // Node directories by mount point, and the mounts that were already checked.
+    // The node's directories by mount point, to detect those that share a file system.
     let mut dirs_by_mount: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
     let mut checked_mounts: Vec<&Mount> = Vec::new();
     for role in &host_config.roles {
         for disk in &role.disks {
-            let dir_name = disk.dir.display().to_string();
+            let dir_path = disk.dir.display().to_string();
             let Some(mount) = find_mount(&mounts, &disk.dir) else {
                 findings.push(Finding::unchecked(
                     TOPIC,
-                    format!("cannot determine which disk {dir_name} is on"),
+                    format!("cannot determine which disk {dir_path} is on"),
                 ));
                 continue;
             };
@@ -45,7 +45,7 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
                 dirs_by_mount
                     .entry(&mount.mount_point)
                     .or_default()
-                    .push(dir_name);
+                    .push(dir_path);
             }
             findings.extend(check_dir(root, role, disk, mount));
             if !checked_mounts.contains(&mount) {
@@ -59,8 +59,8 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
     }
     for (mount_point, dirs) in dirs_by_mount.iter().filter(|(_, dirs)| dirs.len() > 1) {
         let text = format!(
-            "{} share one file system ({}), so they fail and fill up together. Give each its own \
-             disk",
+            "{} share one file system ({}), so they fail and fill up together. Put each directory \
+             on its own disk",
             dirs.join(" and "),
             mount_point.display()
         );
@@ -72,12 +72,13 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
 /// Detects an unmounted disk, whose directory would end up on the system disk. Also repeats the
 /// capacity check that a node runs at startup.
 fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
-    let dir_name = disk.dir.display();
+    let dir_path = disk.dir.display();
     if let Some((mount_point, declaring_file)) =
         find_missing_mount(&root.path("/"), &disk.dir, mount)
     {
         let text = format!(
-            "the disk for {dir_name} is not mounted at {}, where {declaring_file} expects it",
+            "the disk for {dir_path} is not mounted at {}, the mount point listed in \
+             {declaring_file}",
             mount_point.display()
         );
         return Some(
@@ -88,16 +89,16 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
         .dir
         .ancestors()
         .find_map(|ancestor| filesystem_size_bytes(&root.path(ancestor)).ok())?;
-    let excess_capacity = disk
+    let oversized_capacity = disk
         .capacity
         .filter(|capacity| filesystem_bytes > 0 && capacity / 8 * 7 > filesystem_bytes)?;
     if !root.is_absent(disk.dir.join(SUPERBLOCK)) {
         return None;
     }
     let text = format!(
-        "{dir_name} has a configured capacity of {}, but its file system has only {}: the disk is \
+        "{dir_path} has a configured capacity of {}, but its file system has only {}: the disk is \
          not mounted, or `capacity` is too large",
-        ByteSize(excess_capacity),
+        ByteSize(oversized_capacity),
         ByteSize(filesystem_bytes)
     );
     Some(Finding::fatal(TOPIC, text).with_fix(format!(
@@ -107,11 +108,11 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
 }
 
 fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Finding> {
-    let (dir_name, path) = (disk.dir.display(), root.path(&disk.dir));
+    let (dir_path, path_under_root) = (disk.dir.display(), root.path(&disk.dir));
     let mut findings = Vec::new();
     if mount.mount_point.parent().is_none() && role.name == "node" {
         let text = format!(
-            "{dir_name} is on the system disk: if it fills up, so does the root file system"
+            "{dir_path} is on the system disk: object data can fill up the root file system"
         );
         findings.push(Finding::warning(TOPIC, text));
     }
@@ -124,7 +125,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                 .ok()
         })
     });
-    match path.metadata() {
+    match path_under_root.metadata() {
         // If the user `tenfour` does not exist, the processes must run as some other user, so
         // ownership is not checked.
         Err(error)
@@ -135,18 +136,18 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                     .metadata()
                     .is_ok_and(|parent_metadata| Some(parent_metadata.uid()) != tenfour_uid) =>
         {
-            let text = format!("{dir_name} does not exist, and the user tenfour cannot create it");
+            let text = format!("{dir_path} does not exist, and the user tenfour cannot create it");
             findings.push(Finding::fatal(TOPIC, text).with_fix(format!(
-                "install -d -o tenfour -g tenfour -m 700 {dir_name}"
+                "install -d -o tenfour -g tenfour -m 700 {dir_path}"
             )));
         }
         Ok(metadata) if tenfour_uid.is_some_and(|tenfour_uid| tenfour_uid != metadata.uid()) => {
             let text = format!(
-                "{dir_name} is not owned by the user tenfour, which runs the {} process",
+                "{dir_path} is not owned by the user tenfour, which runs the {} process",
                 role.name
             );
             findings.push(
-                Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {dir_name}")),
+                Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {dir_path}")),
             );
         }
         _ => {}
@@ -158,11 +159,11 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     else {
         return findings;
     };
-    let is_new = root.is_absent(disk.dir.join(SUPERBLOCK));
+    let is_unformatted = root.is_absent(disk.dir.join(SUPERBLOCK));
     findings.push(match disk.capacity {
-        Some(capacity) if is_new && capacity / 8 * 7 > available_bytes => {
+        Some(capacity) if is_unformatted && capacity / 8 * 7 > available_bytes => {
             let text = format!(
-                "{dir_name} has a configured capacity of {}, but only {} are free: lower its \
+                "{dir_path} has a configured capacity of {}, but only {} are free: lower its \
                  `capacity`",
                 ByteSize(capacity),
                 ByteSize(available_bytes)
@@ -171,7 +172,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         }
         None if available_bytes < METADATA_FREE_BYTES_MIN => {
             let text = format!(
-                "the metadata directory {dir_name} has only {} free: metadata grows by 1 KiB per \
+                "the metadata directory {dir_path} has only {} free: metadata grows by 1 KiB per \
                  object",
                 ByteSize(available_bytes)
             );
@@ -180,7 +181,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         _ => Finding::ok(
             TOPIC,
             format!(
-                "{dir_name} is on {} ({}), with {} free",
+                "{dir_path} is on {} ({}), with {} free",
                 mount.mount_point.display(),
                 mount.fs_type,
                 ByteSize(available_bytes)
@@ -278,7 +279,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         ));
     } else {
         let detail = if kernel_cache_mode == "write back" {
-            "its write cache is flushed"
+            "the kernel sends flushes to its write cache"
         } else {
             "it has no volatile write cache"
         };
@@ -307,7 +308,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     {
         let text = format!(
             "the partition of {mount_point} is not aligned to a sector of {device_name}, so small writes \
-             need a read-modify-write: recreate the partition (this erases it)"
+             need a read-modify-write: recreate the partition (this erases its data)"
         );
         findings.push(Finding::warning(TOPIC, text));
     }
@@ -318,7 +319,8 @@ fn warn_if_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
     let disk = backing_disk(root, mount)?;
     let text = format!(
         "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), \
-         and every PUT waits for a metadata flush on it: an SSD is much faster",
+         and every PUT waits for a metadata flush on it: move the metadata to an SSD for lower \
+         latency",
         disk.name
     );
     (disk.device.read_number("queue/rotational")? == 1).then(|| Finding::warning(TOPIC, text))
@@ -349,7 +351,7 @@ mod tests {
         std::fs::create_dir_all(root.path("sys/dev/block")).unwrap();
         symlink("../../devices/sda/sda1", root.path("sys/dev/block/8:1")).unwrap();
         symlink("../../devices/vda", root.path("sys/dev/block/254:0")).unwrap();
-        let to_disks = |dirs: &[&str], capacity| {
+        let make_disks = |dirs: &[&str], capacity| {
             dirs.iter()
                 .map(|dir| Disk {
                     dir: dir.into(),
@@ -359,12 +361,12 @@ mod tests {
         };
         let node_role = Role {
             name: "node",
-            disks: to_disks(dirs, Some(capacity)),
+            disks: make_disks(dirs, Some(capacity)),
             ..Role::default()
         };
         let meta_role = Role {
             name: "meta",
-            disks: to_disks(&["/mnt/disk-1/meta"], None),
+            disks: make_disks(&["/mnt/disk-1/meta"], None),
             ..Role::default()
         };
         check(

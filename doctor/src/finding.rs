@@ -6,10 +6,10 @@ use serde::Serialize;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Fatal: the cluster will not work.
+    /// The cluster will not work.
     #[serde(rename = "stops")]
     Fatal,
-    /// The cluster works, but is slower or less safe than it could be.
+    /// The cluster works, but with reduced performance or safety.
     Warning,
     /// The check could not be run.
     #[serde(rename = "unseen")]

@@ -1,5 +1,5 @@
-//! `tenfour doctor`: checks a host, or the network path between two hosts, before a cluster runs on
-//! them over RDMA.
+//! `tenfour doctor`: checks a host, or the network path between two hosts, for problems that would
+//! affect a cluster, especially one that uses RDMA.
 //!
 //! Start at [`run`], which runs the checks and prints their findings. Host checks have a module for
 //! each subject, such as `devices`, `disks` and `limits`; `pair` checks the path between two hosts.
@@ -38,7 +38,8 @@ use tenfour_daemon::hosts::parse_listen_address;
 /// Options of `tenfour doctor`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DoctorArguments {
-    /// Configuration file of one process or of all hosts. Defaults to the files in /etc/tenfour.
+    /// A single process's configuration file, or the file shared by all hosts. Defaults to the
+    /// files in /etc/tenfour.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// The host to check, if the file covers all hosts. Defaults to this machine's host name.
@@ -92,7 +93,7 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
     });
     findings.sort_by_key(|finding| finding.severity);
     let text = match () {
-        () if arguments.json => as_json(&findings),
+        () if arguments.json => format_json(&findings),
         () if arguments.fix => format_fix_script(&findings),
         () => format_text(&findings),
     };
@@ -156,7 +157,7 @@ fn run_checks(
     all_findings.extend(ports::check(root, host_config, &processes));
     all_findings.extend(disks::check(root, host_config));
     all_findings.extend(system::check(root, &processes));
-    // Deduplicate: a disk with two partitions is checked twice.
+    // Remove duplicate findings, which arise when two partitions are on the same disk.
     let mut findings: Vec<Finding> = Vec::new();
     for finding in all_findings {
         if !findings.contains(&finding) {
@@ -209,7 +210,7 @@ fn format_fix_script(findings: &[Finding]) -> String {
     let problems = findings
         .iter()
         .filter(|finding| finding.severity <= Severity::Warning);
-    let lines = problems.map(|finding| {
+    let script_sections = problems.map(|finding| {
         let no_fix_note = if finding.commands.is_empty() {
             " (no command can fix this)"
         } else {
@@ -225,15 +226,15 @@ fn format_fix_script(findings: &[Finding]) -> String {
         .concat()
         .join("\n")
     });
-    let lines: Vec<String> = lines.collect();
-    if lines.is_empty() {
+    let script_sections: Vec<String> = script_sections.collect();
+    if script_sections.is_empty() {
         "# nothing to fix".to_owned()
     } else {
-        lines.join("\n")
+        script_sections.join("\n")
     }
 }
 
-fn as_json(findings: &[Finding]) -> String {
+fn format_json(findings: &[Finding]) -> String {
     let [fatal_count, warning_count, unchecked_count] =
         [Severity::Fatal, Severity::Warning, Severity::Unchecked]
             .map(|severity| count_with_severity(findings, severity));
@@ -251,7 +252,7 @@ mod tests {
          '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n[cluster]\nid = '00'\nkey_file = 'k'\nmetadata \
          = []\n";
 
-    /// Uses a host with an RDMA card and every kind of misconfiguration.
+    /// Simulates a host that has an RDMA card and every kind of misconfiguration.
     #[test]
     fn misconfigured_host_is_detected() {
         let misconfigurations = [
@@ -329,7 +330,7 @@ mod tests {
             !script.contains("ss -ltnp"),
             "unchecked findings need no fix: {script}"
         );
-        let json: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&format_json(&findings)).unwrap();
         assert_eq!(
             json["stops"],
             count_with_severity(&findings, Severity::Fatal)

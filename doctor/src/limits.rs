@@ -31,9 +31,9 @@ struct Limits {
 enum LimitSource {
     /// A running process started by systemd.
     Process,
-    /// The systemd unit of a process that is not running yet.
+    /// The systemd unit file, used when the process is not running.
     UnitFile,
-    /// The shell, for a process that is started manually.
+    /// The login shell's limits, which a manually started process inherits.
     Shell,
 }
 
@@ -82,7 +82,7 @@ fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Opti
                 LimitSource::Shell
             },
         )?;
-        let memlock = if has_ipc_lock(root, &pid) {
+        let memlock = if has_cap_ipc_lock(root, &pid) {
             u64::MAX
         } else {
             limits.memlock
@@ -108,12 +108,13 @@ fn read_process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Optio
     })
 }
 
-fn has_ipc_lock(root: &HostRoot, pid: &str) -> bool {
+fn has_cap_ipc_lock(root: &HostRoot, pid: &str) -> bool {
     let status = root
         .read_text(format!("proc/{pid}/status"))
         .unwrap_or_default();
     let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let capabilities = capabilities.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
+    let capabilities =
+        capabilities.and_then(|hex_mask| u64::from_str_radix(hex_mask.trim(), 16).ok());
     capabilities.is_some_and(|capabilities| capabilities >> CAP_IPC_LOCK & 1 == 1)
 }
 
@@ -156,7 +157,7 @@ fn parse_limit(text: &str) -> Option<u64> {
     if ["unlimited", "infinity"].contains(&text) {
         return Some(u64::MAX);
     }
-    let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let digits = text.trim_end_matches(|character: char| character.is_ascii_alphabetic());
     let shift = match text.get(digits.len()..)? {
         "" => 0,
         "K" => 10,
@@ -181,7 +182,7 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
         ByteSize(registered_bytes)
     );
     let finding = if limits.memlock >= registered_bytes {
-        Finding::ok(TOPIC, format!("{text} that much"))
+        Finding::ok(TOPIC, format!("{text} this amount"))
     } else {
         let finding = Finding::fatal(TOPIC, format!("{text} {}", ByteSize(limits.memlock)));
         let finding = if needs_rdma {
@@ -241,10 +242,10 @@ fn with_limit_fix(
     if source == LimitSource::Shell {
         return finding.with_fix(shell_fix);
     }
-    let dir = "/etc/systemd/system/tenfour@.service.d";
+    let drop_in_dir = "/etc/systemd/system/tenfour@.service.d";
     let finding = finding
         .with_fix(format!(
-            "mkdir -p {dir} && printf '[Service]\\n{systemd_option}=infinity\\n' > {dir}/{limit_name}.conf"
+            "mkdir -p {drop_in_dir} && printf '[Service]\\n{systemd_option}=infinity\\n' > {drop_in_dir}/{limit_name}.conf"
         ))
         .with_fix("systemctl daemon-reload");
     if source == LimitSource::Process {
@@ -264,13 +265,13 @@ fn check_huge_pages(
         .iter()
         .map(|role| role.registered_bytes)
         .sum();
-    let free_bytes = root
+    let free_huge_page_bytes = root
         .read_meminfo("HugePages_Free")?
         .saturating_mul(root.read_meminfo("Hugepagesize")?);
-    if registered_bytes > 0 && free_bytes >= registered_bytes {
+    if registered_bytes > 0 && free_huge_page_bytes >= registered_bytes {
         let text = format!(
             "{} of huge pages are available for RDMA buffers",
-            ByteSize(free_bytes)
+            ByteSize(free_huge_page_bytes)
         );
         return Some(Finding::ok(TOPIC, text));
     }
@@ -292,13 +293,13 @@ fn check_huge_pages(
             "transparent huge pages are enabled for registered memory",
         ));
     }
-    let hardware = if has_rdma_device {
+    let affected_hardware = if has_rdma_device {
         "RDMA cards"
     } else {
         "processors"
     };
     let text = format!(
-        "registered memory does not use huge pages, so {hardware} need more address translations"
+        "registered memory does not use huge pages, so {affected_hardware} need more address translations"
     );
     let persist_command =
         format!("echo 'w /{thp_file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
@@ -321,12 +322,15 @@ fn check_memory(root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
         ByteSize(total_bytes)
     );
     Some(match configured_bytes {
-        _ if configured_bytes >= total_bytes => {
-            Finding::fatal(TOPIC, format!("{text}: lower `pool`, `cache` or `staging`"))
-        }
+        _ if configured_bytes >= total_bytes => Finding::fatal(
+            TOPIC,
+            format!("{text}: reduce the `pool`, `cache` or `staging` option"),
+        ),
         _ if configured_bytes > total_bytes / 4 * 3 => Finding::warning(
             TOPIC,
-            format!("{text}, which leaves little for anything else: lower `cache`"),
+            format!(
+                "{text}, which leaves little for the rest of the system: reduce the `cache` option"
+            ),
         ),
         _ => Finding::ok(TOPIC, text),
     })

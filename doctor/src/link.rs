@@ -21,12 +21,11 @@ pub fn check(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> V
     }
     let mut findings = Vec::new();
     if !cfg!(feature = "verbs") {
-        let text = "this host has RDMA devices, but this binary was built without `verbs` and cannot use \
-             them";
+        let text = "this host has RDMA devices, but this binary was built without the `verbs` feature and cannot use them";
         findings
             .push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
     }
-    // The RDMA libraries need these files to find devices.
+    // The RDMA libraries find devices through these sysfs files, which the kernel modules create.
     for (file, module) in [
         ("sys/class/infiniband_verbs/abi_version", "ib_uverbs"),
         ("sys/class/misc/rdma_cm", "rdma_ucm"),
@@ -63,8 +62,8 @@ pub fn check(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> V
     findings.into_iter().map(adjust_severity).collect()
 }
 
-/// Reports that there is no RDMA device. NVIDIA (Mellanox) cards need a driver that some systems do
-/// not load automatically.
+/// Returns the finding for a host without RDMA devices. If an NVIDIA (Mellanox) card is installed,
+/// suggests loading its driver, which some systems do not load automatically.
 fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
     let is_nvidia_nic = |address: &String| {
         let read_attribute = |name: &str| {
@@ -91,8 +90,8 @@ fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
         true => Finding::fatal(
             TOPIC,
             format!(
-                "{text}, but its configuration requires one: set `fabric` to \"auto\", and use \
-                 plain addresses in `listen`"
+                "{text}, but its configuration requires one: set `fabric` to \"auto\", and remove the \
+                 `verbs:` and `auto:` prefixes from the listen addresses"
             ),
         ),
         false => Finding::unchecked(
@@ -107,7 +106,8 @@ fn check_inactive_port(root: &HostRoot, port: &RdmaPort, has_active_port: bool) 
     let (state, physical_state) = (read_attribute("state"), read_attribute("phys_state"));
     let (reason, command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
-            "no subnet manager has configured the port: run one on a host or switch in the network",
+            "no subnet manager has configured the port: start a subnet manager on a host or \
+             switch in the network",
             Some("systemctl enable --now opensm".to_owned()),
         ),
         (_, Some(interface))
@@ -201,7 +201,7 @@ fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
             TOPIC,
             format!("{port_name} uses RoCE v2 on {}", addresses.join(", ")),
         ));
-    } else if port.gids.iter().any(|(_, kind)| kind == "RoCE v2") {
+    } else if port.gids.iter().any(|(_, gid_type)| gid_type == "RoCE v2") {
         let text = format!("{port_name} has no IP address, so it cannot accept RDMA connections");
         findings.push(
             Finding::fatal(TOPIC, text)
@@ -233,24 +233,24 @@ fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
 }
 
 fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
-    let read_lanes = |attribute_prefix: &str| {
+    let read_lane_count = |attribute_prefix: &str| {
         root.read_number(port.device_sysfs_path(&format!("{attribute_prefix}_link_width")))
     };
-    let read_speed = |attribute_prefix: &str| {
+    let read_link_speed = |attribute_prefix: &str| {
         let text =
             root.read_text(port.device_sysfs_path(&format!("{attribute_prefix}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
-    let (current_lanes, max_lanes) = (read_lanes("current")?, read_lanes("max")?);
-    let degraded_speed = read_speed("current")
-        .zip(read_speed("max"))
+    let (current_lanes, max_lanes) = (read_lane_count("current")?, read_lane_count("max")?);
+    let degraded_speed = read_link_speed("current")
+        .zip(read_link_speed("max"))
         .filter(|(current_speed, max_speed)| current_speed < max_speed);
     let degraded_link_text = match degraded_speed {
         _ if current_lanes < max_lanes => {
             format!("{current_lanes} of its {max_lanes} PCI Express lanes")
         }
         Some((current_speed, max_speed)) => {
-            format!("{current_speed} of the {max_speed} GT/s of its PCI Express link")
+            format!("{current_speed} GT/s on a PCI Express link that supports {max_speed} GT/s")
         }
         None => return None,
     };
@@ -270,7 +270,7 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
     }
     let mut findings = Vec::new();
     for role in &host_config.roles {
-        let mut addresses = role
+        let mut listen_addresses = role
             .endpoints
             .iter()
             .filter(|endpoint| endpoint.is_rdma)
@@ -278,13 +278,13 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
                 HostPort::Ip(address) => Some((address.ip().to_canonical(), endpoint.is_tcp)),
                 HostPort::Name(_) => None,
             });
-        let first_address = addresses.next();
+        let first_address = listen_addresses.next();
         let is_rdma_address = |(address, _): (IpAddr, bool)| {
             address.is_unspecified() || rdma_addresses.contains(&address)
         };
-        let Some((address, is_tcp)) = first_address
-            .filter(|candidate| !is_rdma_address(*candidate) && !addresses.any(is_rdma_address))
-        else {
+        let Some((address, is_tcp)) = first_address.filter(|candidate| {
+            !is_rdma_address(*candidate) && !listen_addresses.any(is_rdma_address)
+        }) else {
             continue;
         };
         let rdma_address_texts: Vec<String> =

@@ -1,5 +1,5 @@
-//! Checks that RoCE traffic is in a lossless class: trust mode, DSCP, PFC, ECN, and packet loss
-//! counters.
+//! Checks that RoCE traffic uses a lossless traffic class. Inspects the card's trust mode (whether
+//! it prioritizes packets by DSCP), DSCP mapping, PFC, ECN and packet loss counters.
 
 use super::dcb::TrafficClasses;
 use super::devices::{Kind, RdmaPort};
@@ -38,7 +38,7 @@ pub fn check(
                     traffic_class >> 2,
                     query_classes(interface),
                 ));
-                findings.extend(congestion_finding(root, port));
+                findings.extend(congestion_counters_finding(root, port));
             }
             _ => {
                 let text = format!(
@@ -78,8 +78,8 @@ fn check_packet_loss(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
         ));
     }
     let text = format!(
-        "{} has lost packets since its counters were reset ({}): if these counters grow, a switch is \
-         dropping this traffic class, or has no PFC for it",
+        "{} has lost packets since its counters were reset ({}): if these counters grow, a switch \
+         is dropping RDMA packets, or has PFC disabled for their priority",
         port.name(),
         nonzero_counters.join(", ")
     );
@@ -156,7 +156,7 @@ fn check_card_qos(
                  are dropped and retransmitted"
             );
             let pfc_flags = (0..8)
-                .map(|index| if index == priority { "1" } else { "0" })
+                .map(|flag_priority| if flag_priority == priority { "1" } else { "0" })
                 .collect::<Vec<_>>()
                 .join(",");
             findings.push(Finding::warning(TOPIC, text).with_fix(match has_mlnx_qos {
@@ -172,13 +172,13 @@ fn check_card_qos(
 /// Checks the ECN settings, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit
 /// Congestion Notification).
 fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
-    let files = ["roce_np", "roce_rp"]
+    let enable_files = ["roce_np", "roce_rp"]
         .map(|ecn_role| format!("sys/class/net/{interface}/ecn/{ecn_role}/enable/{priority}"));
-    let mut disabled_files = files
+    let mut disabled_files = enable_files
         .iter()
         .filter(|file| root.read_text(file).as_deref() == Some("0"))
         .peekable();
-    if !files.iter().any(|file| root.exists(file)) {
+    if !enable_files.iter().any(|file| root.exists(file)) {
         let text = format!(
             "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; \
              the in-kernel driver has ECN enabled"
@@ -194,8 +194,8 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
         ));
     }
     let text = format!(
-        "{interface} has ECN disabled for priority {priority}, so congestion makes pause frames spread through the \
-         network"
+        "{interface} has ECN disabled for priority {priority}, so pause frames will spread \
+         through the network under congestion"
     );
     Some(
         disabled_files.fold(Finding::warning(TOPIC, text), |finding, file| {
@@ -204,7 +204,7 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
     )
 }
 
-fn congestion_finding(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
+fn congestion_counters_finding(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_counter =
         |name: &str| root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
     let (marked_packets, notifications_sent) = (

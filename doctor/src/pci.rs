@@ -56,7 +56,7 @@ fn check_iommu(root: &HostRoot, card: &RdmaPort) -> Option<Finding> {
     Some(Finding::warning(TOPIC, text).with_fix(command))
 }
 
-fn device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
+fn read_device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
     root.read_text(format!("sys/bus/pci/devices/{address}/{name}"))
         .unwrap_or_default()
 }
@@ -64,8 +64,8 @@ fn device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
 /// Returns whether the host has an NVIDIA display or 3D controller.
 fn has_gpu(root: &HostRoot) -> bool {
     let is_gpu = |address: &String| {
-        device_attribute(root, address, "vendor") == "0x10de"
-            && device_attribute(root, address, "class").starts_with("0x03")
+        read_device_attribute(root, address, "vendor") == "0x10de"
+            && read_device_attribute(root, address, "class").starts_with("0x03")
     };
     root.list_dir("sys/bus/pci/devices").iter().any(is_gpu)
 }
@@ -101,23 +101,24 @@ fn check_peer_memory(root: &HostRoot) -> Finding {
 
 /// Finds PCI bridges that route transfers between an RDMA card and a GPU through the CPU.
 fn check_acs(root: &HostRoot) -> Finding {
-    let (mut redirecting_bridges, mut is_unreadable) = (Vec::new(), false);
+    let (mut redirecting_bridges, mut has_unreadable_bridge) = (Vec::new(), false);
     for address in root.list_dir("sys/bus/pci/devices") {
-        if !device_attribute(root, &address, "class").starts_with("0x0604") {
+        if !read_device_attribute(root, &address, "class").starts_with("0x0604") {
             continue;
         }
         let config_space = fs::read(root.path(format!("sys/bus/pci/devices/{address}/config")))
             .unwrap_or_default();
         // Non-root users can read only the first 64 bytes.
-        is_unreadable |= config_space.len() < EXTENDED_CAPABILITIES_OFFSET;
+        has_unreadable_bridge |= config_space.len() < EXTENDED_CAPABILITIES_OFFSET;
         if read_acs_control(&config_space).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
             redirecting_bridges.push(address);
         }
     }
     match &redirecting_bridges[..] {
-        [] if is_unreadable => Finding::unchecked(
+        [] if has_unreadable_bridge => Finding::unchecked(
             TOPIC,
-            "only root can check whether PCI bridges redirect transfers to GPUs (ACS)",
+            "cannot check whether PCI bridges route GPU transfers through the CPU (ACS): run as \
+             root",
         ),
         [] => Finding::ok(
             TOPIC,

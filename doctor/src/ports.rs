@@ -78,8 +78,8 @@ fn check_endpoint(
     match find_socket_owner(root, processes, &conflicting_listener.inode) {
         None => {
             let text = format!(
-                "{address}, the {role_name}'s listen address, is in use; only root can see by which \
-                 process"
+                "{address}, the {role_name}'s listen address, is in use; run as root to see which \
+                 process holds it"
             );
             Finding::unchecked(TOPIC, text).with_fix(format!("ss -ltnp 'sport = :{port}'"))
         }
@@ -153,21 +153,23 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
 
 /// Returns this host's IP addresses, or an empty list if they cannot be read.
 fn read_local_addresses(root: &HostRoot) -> Vec<IpAddr> {
-    // A local address is a line `|-- 10.0.0.4` followed by `/32 host LOCAL`.
+    // In `fib_trie`, a local address appears as a line such as `|-- 10.0.0.4`, followed by `/32
+    // host LOCAL`.
     let routes = root.read_text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
-    let is_local_route = |pair: &&[&str]| {
-        pair.get(1)
+    let is_local_route = |line_pair: &&[&str]| {
+        line_pair
+            .get(1)
             .is_some_and(|next_line| next_line.starts_with("/32 host LOCAL"))
     };
     let ipv4_addresses = lines
         .windows(2)
         .filter(is_local_route)
-        .filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
-    let interfaces = root.read_text("proc/net/if_inet6").unwrap_or_default();
-    let ipv6_addresses = interfaces.lines().filter_map(|line| {
-        let digits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
-        Some(IpAddr::V6(Ipv6Addr::from(digits)))
+        .filter_map(|line_pair| line_pair.first()?.strip_prefix("|-- ")?.parse().ok());
+    let ipv6_interface_table = root.read_text("proc/net/if_inet6").unwrap_or_default();
+    let ipv6_addresses = ipv6_interface_table.lines().filter_map(|line| {
+        let address_bits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
+        Some(IpAddr::V6(Ipv6Addr::from(address_bits)))
     });
     let ipv4_addresses: Vec<IpAddr> = ipv4_addresses.collect();
     if ipv4_addresses.is_empty() {

@@ -1,5 +1,5 @@
-//! Derives from the configuration what this host runs: each process's listen addresses, disks and
-//! resource requirements.
+//! Reads the configuration to find the processes that this host runs, and each process's listen
+//! addresses, disks and resource requirements.
 
 use anyhow::Result;
 use std::path::{Path, PathBuf};
@@ -58,12 +58,12 @@ impl ListenEndpoint {
         }
     }
 
-    /// Parses a fabric endpoint, for shard traffic or RDMA clients. Returns `None` for a Unix
-    /// socket.
-    fn parse_fabric_endpoint(text: &str, fabric: &str) -> Option<Self> {
+    /// Parses a listen address for shard traffic or RDMA clients. `default_provider` applies if the
+    /// address has no `verbs:` or `tcp:` prefix. Returns `None` for a Unix socket.
+    fn parse_fabric_endpoint(text: &str, default_provider: &str) -> Option<Self> {
         let (provider, address) = match text.split_once(':') {
             Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
-            _ => (fabric, text),
+            _ => (default_provider, text),
         };
         let address = address.parse().ok()?;
         Some(Self {
@@ -84,7 +84,8 @@ impl ListenEndpoint {
 /// A data directory and its configured capacity.
 pub struct Disk {
     pub dir: PathBuf,
-    /// Set only for a node's disks.
+    /// Configured capacity in bytes. `None` for a metadata directory, and for a node's disk that
+    /// has no `capacity` option.
     pub capacity: Option<u64>,
 }
 
@@ -135,8 +136,8 @@ impl HostConfig {
     }
 }
 
-/// Returns whether the file at `config_path` can configure this kind of process. A shared file can
-/// configure all kinds.
+/// Returns whether the file at `config_path` can configure this kind of process. The file shared by
+/// all hosts can configure every kind.
 fn configures_role<T: ProcessFile>(config_path: &Path) -> Result<bool> {
     let table = config::read_table(config_path)?;
     let file_role = match () {
@@ -162,7 +163,7 @@ fn requires_rdma_device(endpoints: &[String]) -> bool {
         .any(|endpoint| endpoint.starts_with("verbs:") || endpoint.starts_with("auto:"))
 }
 
-fn disk(dir: &Path, capacity: Option<u64>) -> Disk {
+fn disk_with_absolute_path(dir: &Path, capacity: Option<u64>) -> Disk {
     Disk {
         dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
         capacity,
@@ -173,7 +174,7 @@ impl Requirements for MetaFile {
     fn to_role(&self) -> Role {
         Role {
             endpoints: vec![ListenEndpoint::tcp(&self.listen)],
-            disks: vec![disk(&self.dir, None)],
+            disks: vec![disk_with_absolute_path(&self.dir, None)],
             file_descriptor_count: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS)
                 as u64,
             ..Role::default()
@@ -218,7 +219,12 @@ impl Requirements for NodeFile {
             disks: self
                 .disks
                 .iter()
-                .map(|section| disk(&section.dir, section.capacity.map(|capacity| capacity.0)))
+                .map(|section| {
+                    disk_with_absolute_path(
+                        &section.dir,
+                        section.capacity.map(|capacity| capacity.0),
+                    )
+                })
                 .collect(),
             memory_bytes,
             registered_bytes: memory_bytes,
@@ -276,7 +282,7 @@ impl Requirements for GatewayFile {
 mod tests {
     use super::*;
 
-    const FILE: &str = r#"
+    const SHARED_CONFIG_TOML: &str = r#"
 [cluster]
 id = "5f0c2e7a91d84b36a2c4e6f801357bd9"
 key_file = "/etc/tenfour/cluster.key"
@@ -305,7 +311,7 @@ gateway = true
     fn shared_file_yields_roles_per_host() {
         let dir = tempfile::tempdir().unwrap();
         let config_path = dir.path().join("cluster.toml");
-        std::fs::write(&config_path, FILE).unwrap();
+        std::fs::write(&config_path, SHARED_CONFIG_TOML).unwrap();
         let storage_config = HostConfig::read(Some(&config_path), Some("storage-2")).unwrap();
         let [meta, node] = &storage_config.roles[..] else {
             panic!("expected 2 roles, found {}", storage_config.roles.len())
@@ -351,9 +357,9 @@ gateway = true
         )
         .unwrap();
         let host_config = HostConfig::read(Some(&config_path), None).unwrap();
-        let names: Vec<_> = host_config.roles.iter().map(|role| role.name).collect();
+        let role_names: Vec<_> = host_config.roles.iter().map(|role| role.name).collect();
         assert_eq!(
-            (names, host_config.traffic_class()),
+            (role_names, host_config.traffic_class()),
             (vec!["gateway"], TRAFFIC_CLASS)
         );
     }

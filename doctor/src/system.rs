@@ -92,8 +92,8 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     )
 }
 
-/// Warns about a slow clock source. With such a source, each clock read costs a system call, or
-/// about a microsecond of bus access.
+/// Warns about a slow clock source. With such a source, each clock read needs a system call or a
+/// bus access of about a microsecond.
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     let current_source = root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&current_source.as_str()) {
@@ -103,7 +103,7 @@ fn check_clock_source(root: &HostRoot) -> Option<Finding> {
         ));
     }
     let text = format!(
-        "the clock source is slow ({current_source}), and every request reads it many times"
+        "the clock source is slow ({current_source}), and every request reads the clock many times"
     );
     let available_sources = root
         .read_text(format!("{CLOCKSOURCE_DIR}/available_clocksource"))

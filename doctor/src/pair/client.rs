@@ -20,16 +20,17 @@ use tokio::time::timeout;
 
 const TOPIC: &str = "path";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for probing a port. A firewall that drops packets causes no error, only a timeout.
+/// Timeout for probing a port. A firewall that silently drops packets can be detected only by a
+/// timeout.
 const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-const CLOCK_SAMPLES: usize = 21;
+const CLOCK_SAMPLE_COUNT: usize = 21;
 /// Round-trip time above which a warning is reported. A local network is far faster.
 const LATENCY_WARNING_THRESHOLD: Duration = Duration::from_millis(5);
-/// Clock skew that causes a warning. Object versions, object locks and lifecycle rules depend on
-/// the clocks.
+/// Clock skew that causes a warning. Version timestamps, object lock retention and lifecycle rules
+/// depend on synchronised clocks.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(1);
 /// Clock skew at which requests are rejected, because their signatures appear to have expired.
-const SKEW_MAX: Duration = Duration::from_mins(15);
+const SKEW_FATAL_THRESHOLD: Duration = Duration::from_mins(15);
 
 /// Checks the network path to the host `peer`.
 pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Result<Vec<Finding>> {
@@ -59,7 +60,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
         .context("timed out waiting for the peer to send its interface and port information")??;
     let peer_info = peer_info
         .with_context(|| format!("{address} closed the connection: see its log for the reason"))?;
-    let mut findings = check_clocks(&mut session, peer_address.ip()).await?;
+    let mut findings = check_latency_and_clock_skew(&mut session, peer_address.ip()).await?;
     findings.extend(
         check_mtu(
             root,
@@ -98,32 +99,35 @@ fn parse_address(text: &str) -> Result<HostPort> {
     Ok(text.parse().or_else(|_| format!("{text}:{PORT}").parse())?)
 }
 
-async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<Finding>> {
-    let mut samples = Vec::with_capacity(CLOCK_SAMPLES);
-    for _ in 0..CLOCK_SAMPLES {
-        let (start_time, sent_micros) = (Instant::now(), now_micros());
+async fn check_latency_and_clock_skew(
+    session: &mut DoctorSession,
+    peer_ip: IpAddr,
+) -> Result<Vec<Finding>> {
+    let mut samples = Vec::with_capacity(CLOCK_SAMPLE_COUNT);
+    for _ in 0..CLOCK_SAMPLE_COUNT {
+        let (start_time, sent_at_micros) = (Instant::now(), now_micros());
         session.send(&TimeRequest).await?;
         let peer_response: Option<u64> = timeout(CONNECT_TIMEOUT.scaled(), session.receive())
             .await
             .context("timed out waiting for the peer to report its clock")??;
-        let (round_trip, peer_micros) = (
+        let (round_trip, peer_time_micros) = (
             start_time.elapsed(),
             peer_response.context("the peer closed the connection during the clock check")?,
         );
         samples.push((
             round_trip,
-            peer_micros.abs_diff(sent_micros + round_trip.as_micros() as u64 / 2),
+            peer_time_micros.abs_diff(sent_at_micros + round_trip.as_micros() as u64 / 2),
         ));
     }
     samples.sort_unstable();
     // The sample with the shortest round trip gives the most accurate skew.
     let (min_round_trip, skew_micros) = samples.first().copied().unwrap_or_default();
     let median_round_trip = samples
-        .get(CLOCK_SAMPLES / 2)
+        .get(CLOCK_SAMPLE_COUNT / 2)
         .map_or(min_round_trip, |(round_trip, _)| *round_trip);
     let to_ms = |time: Duration| time.as_secs_f64() * 1e3;
     let text = format!(
-        "round trip to {peer}: {:.3} ms median, {:.3} ms best",
+        "round trip to {peer_ip}: {:.3} ms median, {:.3} ms best",
         to_ms(median_round_trip),
         to_ms(min_round_trip)
     );
@@ -131,27 +135,28 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
         _ if median_round_trip > LATENCY_WARNING_THRESHOLD.scaled() => Finding::warning(
             TOPIC,
             format!(
-                "{text}: the host is too distant or too busy, which slows down every PUT and GET"
+                "{text}: this high latency slows down every PUT and GET; the peer may be too far \
+                 away or overloaded"
             ),
         ),
         _ => Finding::ok(TOPIC, text),
     };
     Ok(vec![
         latency_finding,
-        skew_finding(Duration::from_micros(skew_micros), min_round_trip, peer),
+        skew_finding(Duration::from_micros(skew_micros), min_round_trip, peer_ip),
     ])
 }
 
 /// Returns the finding for a clock skew. The shortest round trip bounds the measurement error.
-fn skew_finding(skew: Duration, min_round_trip: Duration, peer: IpAddr) -> Finding {
+fn skew_finding(skew: Duration, min_round_trip: Duration, peer_ip: IpAddr) -> Finding {
     let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
     let with_clock_fix = |finding: Finding| {
         finding
             .with_fix("chronyc makestep")
-            .with_fix(format!("ssh {peer} chronyc makestep"))
+            .with_fix(format!("ssh {peer_ip} chronyc makestep"))
     };
     match skew.saturating_sub(min_round_trip) {
-        skew if skew >= SKEW_MAX => with_clock_fix(Finding::fatal(
+        skew if skew >= SKEW_FATAL_THRESHOLD => with_clock_fix(Finding::fatal(
             TOPIC,
             format!("{text}, so signed S3 requests are rejected"),
         )),
@@ -163,11 +168,11 @@ fn skew_finding(skew: Duration, min_round_trip: Duration, peer: IpAddr) -> Findi
 async fn check_mtu(
     root: &HostRoot,
     local_ip: IpAddr,
-    peer: SocketAddr,
+    peer_address: SocketAddr,
     peer_info: &PeerInfo,
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
-    let interface = outgoing_interface(root, local_ip, peer.ip());
+    let interface = outgoing_interface(root, local_ip, peer_address.ip());
     let (Some(local_mtu), Some(peer_mtu)) =
         (interface_mtu(root, interface.as_deref()), peer_info.mtu)
     else {
@@ -175,16 +180,16 @@ async fn check_mtu(
             TOPIC,
             format!(
                 "cannot determine the interfaces between {local_ip} and {}, or their MTU",
-                peer.ip()
+                peer_address.ip()
             ),
         )]);
     };
     let min_host_mtu = local_mtu.min(peer_mtu);
     let largest_echoed_bytes =
-        probe_path_mtu(local_ip, peer, peer_info.token, min_host_mtu).await?;
+        probe_path_mtu(local_ip, peer_address, peer_info.token, min_host_mtu).await?;
     Ok(mtu_findings(
         &interface.unwrap_or_default(),
-        peer,
+        peer_address,
         (local_mtu, peer_mtu),
         largest_echoed_bytes,
         needs_rdma,
@@ -199,12 +204,12 @@ fn mtu_findings(
     largest_echoed_bytes: Option<usize>,
     needs_rdma: bool,
 ) -> Vec<Finding> {
-    let (peer, port) = (peer_address.ip(), peer_address.port());
+    let (peer_ip, port) = (peer_address.ip(), peer_address.port());
     let mut findings = Vec::new();
     let min_host_mtu = local_mtu.min(peer_mtu);
     if local_mtu != peer_mtu {
         let text = format!(
-            "this host has an MTU of {local_mtu}, but {peer} has {peer_mtu}: larger packets are \
+            "this host has an MTU of {local_mtu}, but {peer_ip} has {peer_mtu}: larger packets are \
              dropped"
         );
         // An MTU mismatch breaks only RDMA, because TCP negotiates its segment size.
@@ -215,65 +220,75 @@ fn mtu_findings(
         };
         findings.push(match local_mtu < peer_mtu {
             true => finding.with_fix(format!("ip link set dev {interface} mtu {peer_mtu}")),
-            false => finding.with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {local_mtu}")),
+            false => finding.with_fix(format!(
+                "ssh {peer_ip} ip link set dev DEVICE mtu {local_mtu}"
+            )),
         });
     }
-    let probe_limit = min_host_mtu.min(usize::from(u16::MAX));
+    let max_probe_bytes = min_host_mtu.min(usize::from(u16::MAX));
     findings.push(match largest_echoed_bytes {
-        Some(echoed_bytes) if echoed_bytes >= probe_limit => Finding::ok(
+        Some(echoed_bytes) if echoed_bytes >= max_probe_bytes => Finding::ok(
             TOPIC,
-            format!("packets of {probe_limit} bytes pass unfragmented in both directions"),
+            format!("packets of {max_probe_bytes} bytes pass unfragmented in both directions"),
         ),
         Some(echoed_bytes) => {
             let text = format!(
                 "packets larger than {echoed_bytes} bytes are dropped on the path, but both hosts send \
-                 up to {min_host_mtu}: raise the MTU of the switches between them, or lower that of \
-                 the hosts"
+                 up to {min_host_mtu}: raise the MTU of the switches between them, or lower the \
+                 hosts' MTU"
             );
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("ip link set dev {interface} mtu {echoed_bytes}"))
-                .with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {echoed_bytes}"))
+                .with_fix(format!("ssh {peer_ip} ip link set dev DEVICE mtu {echoed_bytes}"))
         }
         None => Finding::unchecked(
             TOPIC,
             format!(
-                "cannot measure the path MTU: {peer} echoes no datagrams. Allow UDP to port {port}"
+                "cannot measure the path MTU: {peer_ip} did not respond to any UDP probe. Allow \
+                 UDP to port {port}"
             ),
         ),
     });
     findings
 }
 
-async fn check_roce_port(local_ip: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> Result<Finding> {
+async fn check_roce_port(
+    local_ip: IpAddr,
+    peer_ip: IpAddr,
+    peer_info: &PeerInfo,
+) -> Result<Finding> {
     if !peer_info.echoes_roce {
         let text = format!(
-            "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its RDMA \
-             device consumes them: run `rping -s` on that host, and the command below on this one"
+            "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer_ip}, because \
+             its RDMA device intercepts the probes: run `rping -s` on that host, and the command \
+             below on this one"
         );
-        return Ok(Finding::unchecked(TOPIC, text).with_fix(format!("rping -c -v -C 3 -a {peer}")));
+        return Ok(
+            Finding::unchecked(TOPIC, text).with_fix(format!("rping -c -v -C 3 -a {peer_ip}"))
+        );
     }
-    let destination = SocketAddr::new(peer, ROCE_PORT);
+    let destination = SocketAddr::new(peer_ip, ROCE_PORT);
     let probe_bytes = super::datagrams::PACKET_BYTES_MIN;
     Ok(
         match probe_path_mtu(local_ip, destination, peer_info.token, probe_bytes).await? {
             Some(_) => Finding::ok(
                 TOPIC,
-                format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer}"),
+                format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer_ip}"),
             ),
             None => {
                 let text = format!(
-                    "RoCE packets (UDP port {ROCE_PORT}) do not reach {peer}, or its replies do \
+                    "RoCE packets (UDP port {ROCE_PORT}) do not reach {peer_ip}, or its replies do \
                      not reach this host"
                 );
                 Finding::warning(TOPIC, text).with_fix(format!(
-                    "ssh {peer} iptables -I INPUT -p udp --dport {ROCE_PORT} -j ACCEPT"
+                    "ssh {peer_ip} iptables -I INPUT -p udp --dport {ROCE_PORT} -j ACCEPT"
                 ))
             }
         },
     )
 }
 
-async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Finding {
+async fn check_port(TestPort { role, address }: &TestPort, peer_ip: IpAddr) -> Finding {
     let connect_result = timeout(PORT_PROBE_TIMEOUT.scaled(), TcpStream::connect(address)).await;
     let reason = match connect_result {
         Ok(Ok(_)) => return Finding::ok(TOPIC, format!("the {role} at {address} is reachable")),
@@ -285,7 +300,7 @@ async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Find
          the firewall"
     );
     let fix = format!(
-        "ssh {peer} iptables -I INPUT -p tcp --dport {} -j ACCEPT",
+        "ssh {peer_ip} iptables -I INPUT -p tcp --dport {} -j ACCEPT",
         address.port()
     );
     Finding::fatal(TOPIC, text).with_fix(fix)
@@ -312,9 +327,9 @@ mod tests {
     #[test]
     fn dropped_large_packets_are_fatal() {
         let peer: SocketAddr = "10.0.0.5:9400".parse().unwrap();
-        let switch_findings = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
+        let small_path_mtu_findings = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
         let dropped_finding = find_by_prefix(
-            &switch_findings,
+            &small_path_mtu_findings,
             "packets larger than 1500 bytes are dropped",
         );
         assert_eq!(

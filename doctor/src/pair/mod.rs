@@ -19,7 +19,7 @@ const PORT: u16 = 9301;
 /// UDP destination port of RoCE v2.
 const ROCE_PORT: u16 = 4791;
 
-/// Returns the cluster key, with which both hosts authenticate.
+/// Returns the cluster key, which the two hosts use to authenticate each other.
 fn cluster_key(host_config: &HostConfig) -> Result<ClusterKey> {
     let cluster = host_config.cluster.as_ref();
     let cluster = cluster.context(

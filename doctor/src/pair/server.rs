@@ -83,7 +83,7 @@ async fn serve_peer(
     peer_address: SocketAddr,
 ) -> Result<()> {
     let local_address = stream.local_addr()?;
-    let (local_ip, peer, token) = (
+    let (local_ip, peer_ip, token) = (
         local_address.ip().to_canonical(),
         peer_address.ip().to_canonical(),
         rand::random(),
@@ -101,7 +101,7 @@ async fn serve_peer(
         false => None,
     };
     let (test_ports, _listeners) = open_test_ports(host_config, local_ip).await;
-    let mtu = interface_mtu(root, outgoing_interface(root, local_ip, peer).as_deref());
+    let mtu = interface_mtu(root, outgoing_interface(root, local_ip, peer_ip).as_deref());
     session
         .send(&PeerInfo {
             token,
@@ -118,8 +118,8 @@ async fn serve_peer(
     };
     tokio::select! {
         result = serve_time_requests => result,
-        never = echo_datagrams(Some(&echo_socket), token, peer) => match never {},
-        never = echo_datagrams(roce_socket.as_ref(), token, peer) => match never {},
+        never = echo_datagrams(Some(&echo_socket), token, peer_ip) => match never {},
+        never = echo_datagrams(roce_socket.as_ref(), token, peer_ip) => match never {},
     }
 }
 
@@ -139,7 +139,8 @@ async fn open_test_ports(
             match TcpListener::bind(listen_address).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                // Skip the address. Running `tenfour doctor` on this host reports the error.
+                // Skip an address that cannot be bound. The local checks (`tenfour doctor` without
+                // `--peer`) report such addresses.
                 Err(_) => continue,
             }
             test_ports.push(TestPort {
@@ -155,5 +156,5 @@ async fn open_test_ports(
 pub(super) fn now_micros() -> u64 {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |now| now.as_micros() as u64)
+        .map_or(0, |since_epoch| since_epoch.as_micros() as u64)
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 /// Sent in the handshake to identify this protocol, since other processes of the cluster use the
 /// same key.
 const PROTOCOL_HELLO: &[u8] = b"doctor 1";
-/// The same handshake timeout as on all other cluster connections.
+/// Matches the handshake timeout of all other cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum line length; larger than any valid message.
 const LINE_BYTES_MAX: usize = 256 << 10;
@@ -29,8 +29,8 @@ pub struct PeerInfo {
     pub token: [u8; 16],
     /// MTU of the server's interface.
     pub mtu: Option<usize>,
-    /// Whether the server also echoes datagrams sent to the RoCE port. It cannot do so if an RDMA
-    /// device consumes them.
+    /// Whether the server also echoes datagrams sent to the RoCE port. It cannot if the host has an
+    /// RDMA device, which intercepts those datagrams.
     #[serde(rename = "returns_roce")]
     pub echoes_roce: bool,
     /// Addresses of the server's configured processes. Each has a listener for the duration of the
@@ -42,7 +42,7 @@ pub struct PeerInfo {
 /// A TCP address whose reachability the client tests.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct TestPort {
-    /// The process that is configured to listen there.
+    /// Role of the process that is configured to listen on `address`, such as `node`.
     pub role: String,
     pub address: SocketAddr,
 }
@@ -108,7 +108,7 @@ impl DoctorSession {
                 )?));
             }
             if self.buffer.len() > LINE_BYTES_MAX {
-                bail!("the peer's message is too long");
+                bail!("the peer's message exceeds the maximum length");
             }
             let stream = &self.stream;
             match self

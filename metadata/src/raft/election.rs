@@ -3,10 +3,11 @@
 //! openraft 0.9 has two sources of delay:
 //!
 //! First, if another replica had a longer log, a replica's next election is postponed by two
-//! seconds. This penalty remains even while the replica follows the next leader.
+//! seconds. The extra delay still applies after a new leader has been elected.
 //!
 //! Second, when only two replicas survive, the one with the shorter log cannot win. But if it has
-//! the greater id, its vote for itself blocks the other candidate.
+//! the greater id, its vote for itself outranks the other candidate's vote in the same term, and
+//! blocks that candidate.
 //!
 //! A second leader failure would thus leave the group without a leader for four to six seconds
 //! instead of two. This module makes a replica campaign as soon as its election timeout expires,
@@ -29,18 +30,18 @@ pub(super) fn current_leader(metrics: &RaftServerMetrics<u64, Replica>) -> Optio
         .filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
 }
 
-/// Whether a replica that left the group at log index `leave_index` has rejoined.
+/// Whether a replica that left the group at log index `left_at_index` has rejoined.
 ///
 /// On leaving, the replica discarded all state except its vote. It must not vote or campaign until
 /// its log contains the entry that re-added it. Only then does the log again hold every entry that
 /// the replica had acknowledged.
-pub(super) fn has_rejoined(raft: &Raft, leave_index: u64) -> bool {
+pub(super) fn has_rejoined(raft: &Raft, left_at_index: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
     let membership_changed_after_leaving = metrics
         .membership_config
         .log_id()
-        .is_some_and(|log_id| log_id.index > leave_index);
+        .is_some_and(|log_id| log_id.index > left_at_index);
     membership_changed_after_leaving
         && metrics
             .membership_config
@@ -56,7 +57,7 @@ pub(super) async fn run_elections(
     timing: RaftTiming,
     election_blocked: Arc<Notify>,
     liveness: Arc<GroupLiveness>,
-    leave_index: Option<u64>,
+    left_at_index: Option<u64>,
 ) {
     let (heartbeat_interval, election_timeout) = (
         timing.heartbeat_interval.scaled(),
@@ -73,19 +74,19 @@ pub(super) async fn run_elections(
         if liveness.failure().is_some() {
             continue;
         }
-        if let Some(leave_index) = leave_index {
-            let may_campaign = has_rejoined(&raft, leave_index);
+        if let Some(left_at_index) = left_at_index {
+            let may_campaign = has_rejoined(&raft, left_at_index);
             raft.runtime_config().elect(may_campaign);
             if !may_campaign {
                 continue;
             }
         }
-        let (has_leader, role) = {
+        let (has_leader, server_state) = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow();
             (metrics.vote.is_committed(), metrics.state)
         };
-        if !matches!(role, ServerState::Follower | ServerState::Candidate) {
+        if !matches!(server_state, ServerState::Follower | ServerState::Candidate) {
             continue;
         }
         let leader_silence = liveness.leader_silence();
@@ -101,12 +102,12 @@ pub(super) async fn run_elections(
         let openraft_silence = last_heard_at
             .map(|last_heard_at| last_heard_at.elapsed())
             .unwrap_or_default();
-        let is_due = match leader_silence {
+        let is_election_due = match leader_silence {
             Some(_) => liveness.is_election_due(openraft_silence),
             None if has_leader => openraft_silence > 2 * election_timeout,
             None => was_blocked || openraft_silence > election_timeout,
         };
-        if is_due && raft.trigger().elect().await.is_err() {
+        if is_election_due && raft.trigger().elect().await.is_err() {
             return;
         }
     }

@@ -82,11 +82,12 @@ pub(crate) struct Group {
     archive: GroupArchive,
     network: Arc<GroupNetwork>,
     liveness: Arc<GroupLiveness>,
-    commands: mpsc::Sender<(Bytes, ReplyTo)>,
-    reads: mpsc::Sender<(ReadQuery, ReadReplyTo)>,
+    command_queue: mpsc::Sender<(Bytes, ReplyTo)>,
+    read_queue: mpsc::Sender<(ReadQuery, ReadReplyTo)>,
     commit_latency: Arc<Histogram>,
     tasks: Vec<JoinHandle<()>>,
-    /// A leader that no majority has acknowledged for this long may have been replaced.
+    /// If no majority has acknowledged this leader for this long, another replica may have been
+    /// elected.
     quorum_timeout: Duration,
     last_checkpoint: Mutex<LastCheckpoint>,
     /// Set when the group is about to be removed from this process. The group then rejects all
@@ -109,14 +110,14 @@ impl Group {
         } = config;
         let archive = log.archive(log_archive_bytes);
         let state_machine = state_machine.with_archive(archive.clone());
-        let factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
-        let network = factory.group_network();
-        let leave_index = log.left_at_index();
-        let raft_config = build_raft_config(group, timing, leave_index.is_none())?;
+        let network_factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
+        let network = network_factory.group_network();
+        let left_at_index = log.left_at_index();
+        let raft_config = build_raft_config(group, timing, left_at_index.is_none())?;
         let start_future = Box::pin(Raft::new(
             replica,
             Arc::new(raft_config),
-            factory,
+            network_factory,
             log.clone(),
             state_machine.clone(),
         ));
@@ -144,7 +145,7 @@ impl Group {
             group,
             raft: raft.clone(),
             liveness: Arc::clone(&liveness),
-            machine: state_machine.clone(),
+            state_machine: state_machine.clone(),
             cluster_query_handler,
         };
         let tasks = vec![
@@ -161,7 +162,7 @@ impl Group {
                 timing,
                 Arc::clone(&network.election_blocked),
                 Arc::clone(&liveness),
-                leave_index,
+                left_at_index,
             )),
         ];
         let quorum_timeout = 2 * timing.election_max.scaled();
@@ -174,8 +175,8 @@ impl Group {
             archive,
             network,
             liveness,
-            commands: command_sender,
-            reads: read_sender,
+            command_queue: command_sender,
+            read_queue: read_sender,
             commit_latency,
             tasks,
             quorum_timeout,
@@ -195,7 +196,7 @@ impl Group {
                 )),
             ))
         } else {
-            self.commands
+            self.command_queue
                 .try_send((envelope, reply_to))
                 .err()
                 .map(|error| (error.into_inner().1, RequestError::Busy))
@@ -205,7 +206,7 @@ impl Group {
         }
     }
 
-    /// Like [`Group::commit`], but returns the outcome.
+    /// Like [`Group::commit`], but waits for the outcome and returns it.
     pub(crate) async fn commit_local(&self, envelope: Bytes) -> CommandOutcome {
         let (sender, outcome_receiver) = oneshot::channel();
         self.commit(envelope, ReplyTo::Local(sender));
@@ -216,7 +217,7 @@ impl Group {
 
     /// Queues a linearizable read without waiting. The response is sent to `reply_to`.
     pub(crate) fn read(&self, query: ReadQuery, reply_to: ReadReplyTo) {
-        if let Err(error) = self.reads.try_send((query, reply_to)) {
+        if let Err(error) = self.read_queue.try_send((query, reply_to)) {
             let ReadReplyTo { outbox, id, .. } = error.into_inner().1;
             outbox.enqueue(|out| RequestError::Busy.write(out, id, self.id.0));
             outbox.schedule_flush();
@@ -245,8 +246,9 @@ impl Group {
         self.liveness
             .has_quorum(self.quorum_timeout)
             .unwrap_or_else(|| {
-                let silent_ms = self.raft.metrics().borrow().millis_since_quorum_ack;
-                silent_ms.is_some_and(|ms| Duration::from_millis(ms) <= self.quorum_timeout)
+                let ms_since_quorum_ack = self.raft.metrics().borrow().millis_since_quorum_ack;
+                ms_since_quorum_ack
+                    .is_some_and(|ms| Duration::from_millis(ms) <= self.quorum_timeout)
             })
     }
 
@@ -297,9 +299,9 @@ impl Group {
     /// Returns the last applied entry if the current leader's log conflicts with what this replica
     /// has applied.
     ///
-    /// A conflict is an entry of a later term at or before the applied index. Raft rules that out,
-    /// unless voters lost acknowledged entries. Without this check, openraft would follow such a
-    /// leader, and the replicas' tables would diverge.
+    /// A conflict is an entry of a later term at or before the applied index. Raft makes this
+    /// impossible unless voters have lost acknowledged entries. Without this check, openraft would
+    /// follow such a leader, and the replicas' tables would diverge.
     fn conflicting_applied_entry(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -323,7 +325,7 @@ impl Group {
     pub(crate) fn may_vote(&self) -> bool {
         self.log
             .left_at_index()
-            .is_none_or(|leave_index| has_rejoined(&self.raft, leave_index))
+            .is_none_or(|left_at_index| has_rejoined(&self.raft, left_at_index))
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -422,12 +424,12 @@ impl Group {
         last_checkpoint: &mut LastCheckpoint,
         needed_index: Option<u64>,
     ) {
-        let (purged_index, purge_index, min_matched_index) = {
+        let (already_purged_index, purge_up_to_index, min_matched_index) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let index_or_zero = |id: Option<LogId>| id.map_or(0, |id| id.index);
-            let no_progress = BTreeMap::new();
-            let replication_progress = metrics.replication.as_ref().unwrap_or(&no_progress);
+            let empty_progress = BTreeMap::new();
+            let replication_progress = metrics.replication.as_ref().unwrap_or(&empty_progress);
             let last_index = metrics.last_log_index.unwrap_or(0);
             let oldest_retained_index = last_checkpoint
                 .retention
@@ -450,11 +452,11 @@ impl Group {
                 unarchived_matched_index,
             )
         };
-        let purge_index = purge_index
+        let purge_up_to_index = purge_up_to_index
             .min(min_matched_index.unwrap_or(u64::MAX))
             .min(needed_index.unwrap_or(u64::MAX));
-        if purge_index > purged_index {
-            let _ = self.raft.trigger().purge_log(purge_index).await;
+        if purge_up_to_index > already_purged_index {
+            let _ = self.raft.trigger().purge_log(purge_up_to_index).await;
         }
     }
 

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 pub(crate) struct StateMachine {
     group: MetaGroupId,
     tables: Arc<Tables>,
-    /// Path of the file for an incoming snapshot.
+    /// Where an incoming snapshot is stored while it is being received.
     incoming_snapshot_path: PathBuf,
     /// The index of the last applied entry.
     applied: Arc<watch::Sender<u64>>,
@@ -86,8 +86,8 @@ impl StateMachine {
         })
     }
 
-    /// Returns the last applied index and the digest of all rows at that index, which is the same
-    /// on every replica. Blocks while it scans a frozen view.
+    /// Returns the last applied index and the digest of all rows. Replicas at the same index have
+    /// the same digest. Blocks while it scans a frozen view.
     pub(crate) fn digest(&self) -> Result<(u64, [u8; 16]), TableError> {
         let table = self.tables.freeze()?;
         let applied = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;

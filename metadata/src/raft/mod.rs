@@ -2,8 +2,8 @@
 //!
 //! A group has one entry in flight at a time, and batches the commands that arrive meanwhile into
 //! the next entry. Waiting reads share one round of leadership confirmation (`ReadIndex`), and are
-//! served from the local table. Only elections depend on clocks. Commands are opaque to this
-//! module.
+//! served from the local table. Clocks affect only when elections start, not the correctness of
+//! reads or writes. Commands are opaque to this module.
 
 mod catching_up;
 mod election;

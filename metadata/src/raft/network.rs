@@ -1,9 +1,10 @@
 //! openraft's network over the metadata service's TCP transport. All groups share the connections
 //! to each peer process.
 //!
-//! A peer is accepted as a member only if its store incarnation matches the one in the membership.
-//! The peer's address is taken from this process's configuration if it is listed there, so that a
-//! replica can move. Otherwise the address comes from the membership.
+//! A peer is accepted as a member only if its store incarnation (an id that changes when the store
+//! is recreated) matches the one in the membership. The peer's address is taken from this process's
+//! configuration if it is listed there, so that a replica can change its address. Otherwise the
+//! address comes from the membership.
 
 mod append;
 mod catch_up;
@@ -135,8 +136,8 @@ pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 pub(super) struct GroupNetwork {
     group: u16,
     links: Arc<PeerLinks>,
-    /// Notified when a candidate with a shorter log has blocked this replica's election, so that it
-    /// should campaign again.
+    /// Notified when a candidate with a shorter log has blocked this replica's election, which
+    /// prompts this replica to campaign again.
     pub(super) election_blocked: Arc<Notify>,
     /// Tracks the replicas that were sent a snapshot.
     pub(super) catch_up_tracker: CatchUpTracker,
@@ -191,10 +192,10 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
 /// The network client for one peer of one group.
 pub(crate) struct Client {
-    peer: u64,
+    peer_id: u64,
     connections: Result<Arc<PeerConnections>, InvalidAddress>,
-    shared: Arc<GroupNetwork>,
-    in_flight: Option<InFlightAppend>,
+    network: Arc<GroupNetwork>,
+    in_flight_append: Option<InFlightAppend>,
     /// The last entry that the peer acknowledged.
     last_acknowledged_log_id: Option<LogId>,
 }
@@ -232,10 +233,10 @@ impl Client {
         network: Arc<GroupNetwork>,
     ) -> Self {
         Self {
-            peer: peer_id,
+            peer_id,
             connections,
-            shared: network,
-            in_flight: None,
+            network,
+            in_flight_append: None,
             last_acknowledged_log_id: None,
         }
     }
@@ -267,8 +268,8 @@ impl Client {
             }
             AppendEntriesResponse::Conflict if prev_log_id <= self.last_acknowledged_log_id => {
                 tracing::warn!(
-                    group = self.shared.group,
-                    replica = self.peer,
+                    group = self.network.group,
+                    replica = self.peer_id,
                     acknowledged = self
                         .last_acknowledged_log_id
                         .take()
@@ -285,7 +286,7 @@ impl Client {
     /// log that the new leader may have overwritten.
     fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
         let is_deposed = self
-            .shared
+            .network
             .vote
             .lock()
             .is_some_and(|stored_vote| stored_vote > vote);
@@ -319,7 +320,7 @@ impl Client {
     ) -> Result<A, CallError> {
         decode_response(
             &connection
-                .request_with_timeout(timeout, kind, self.shared.group, encode)
+                .request_with_timeout(timeout, kind, self.network.group, encode)
                 .await?,
         )
     }
@@ -332,8 +333,8 @@ fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, C
     }
 }
 
-/// Logs a timeout on drop if its deadline has passed, which indicates that openraft cancelled the
-/// call.
+/// A guard that logs a timeout if it is dropped after its deadline. Such a late drop means that
+/// openraft cancelled the call.
 struct TimeoutLogger {
     address: HostPort,
     deadline: Instant,
@@ -375,8 +376,8 @@ fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()
     }
 }
 
-/// Whether a candidate was rejected only because the voter had already voted for a replica with a
-/// shorter log.
+/// Whether a vote request was rejected only because the voter has a higher, uncommitted vote,
+/// although the voter's log is shorter than the candidate's.
 fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed
@@ -435,7 +436,7 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: VoteRequest<u64>,
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RpcError> {
-        if let Some(rejection) = self.shared.vote_guard.rejection(&rpc, rpc.vote) {
+        if let Some(rejection) = self.network.vote_guard.rejection(&rpc, rpc.vote) {
             return Ok(rejection);
         }
         let response = self
@@ -443,7 +444,7 @@ impl RaftNetwork<TypeConfig> for Client {
             .await
             .map_err(to_rpc_error)?;
         if is_blocked_by_stale_candidate(&rpc, &response) {
-            self.shared.election_blocked.notify_one();
+            self.network.election_blocked.notify_one();
         }
         Ok(response)
     }
@@ -455,10 +456,10 @@ impl RaftNetwork<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let mut copy = None;
+        let mut unfinished_copy = None;
         let result = tokio::select! {
             closed = cancel => Err(closed.into()),
-            result = self.catch_up_peer(vote, snapshot, &mut copy) => result,
+            result = self.catch_up_peer(vote, snapshot, &mut unfinished_copy) => result,
         };
         if result.is_err() {
             let GroupNetwork {
@@ -466,10 +467,14 @@ impl RaftNetwork<TypeConfig> for Client {
                 links,
                 catch_up_tracker,
                 ..
-            } = &*self.shared;
-            catch_up_tracker.mark_interrupted(self.peer, Instant::now());
-            if let Some(copy) = copy.filter(|copy| !copy.is_fully_sent) {
-                links.transfers.suspend(*group, self.peer, copy);
+            } = &*self.network;
+            catch_up_tracker.mark_interrupted(self.peer_id, Instant::now());
+            if let Some(unfinished_copy) =
+                unfinished_copy.filter(|unfinished_copy| !unfinished_copy.is_fully_sent)
+            {
+                links
+                    .transfers
+                    .suspend(*group, self.peer_id, unfinished_copy);
             }
         }
         result.map(SnapshotResponse::new)
@@ -526,7 +531,7 @@ mod tests {
         .group_network()
     }
 
-    fn status(applied_index: u64) -> ReplicaStatus {
+    fn replica_status(applied_index: u64) -> ReplicaStatus {
         let group_status = GroupStatus {
             group: MetaGroupId(1),
             leader: Some(1),
@@ -552,8 +557,8 @@ mod tests {
         is_installed: bool,
     }
 
-    /// A mock replica that receives a 30-byte snapshot. It drops the connection once, instead of
-    /// storing the third chunk.
+    /// A mock replica that receives a 30-byte snapshot. The first time that the third chunk
+    /// arrives, the mock drops the connection without storing it.
     async fn mock_snapshot_receiver(listener: TcpListener, received: Arc<Mutex<ReceivedSnapshot>>) {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (identity, received) = (identity(), Arc::clone(&received));
@@ -581,7 +586,7 @@ mod tests {
                                     id,
                                     response_kind,
                                     group,
-                                    &status(applied_index),
+                                    &replica_status(applied_index),
                                 )
                                 .unwrap();
                             }
@@ -689,7 +694,8 @@ mod tests {
                     let mut out = Vec::new();
                     match kind {
                         Kind::Status => {
-                            Frame::write(&mut out, id, Kind::Done, group, &status(0)).unwrap();
+                            Frame::write(&mut out, id, Kind::Done, group, &replica_status(0))
+                                .unwrap();
                         }
                         Kind::SnapshotBegin => {
                             Frame::write(&mut out, id, Kind::Done, group, &7u64).unwrap();
@@ -742,11 +748,12 @@ mod tests {
             meta: SnapshotMeta::default(),
             snapshot: Box::new(stream),
         };
-        let (sending_client, mut copy) = (new_client(), None);
-        let transfer = sending_client.catch_up_peer(Vote::new(1, 1), snapshot, &mut copy);
+        let (sending_client, mut unfinished_copy) = (new_client(), None);
+        let transfer =
+            sending_client.catch_up_peer(Vote::new(1, 1), snapshot, &mut unfinished_copy);
         tokio::select! {
             () = heartbeats => {}
-            sent = timeout(TIMEOUT, transfer) => assert_eq!(sent.unwrap().unwrap(), Vote::new(1, 1)),
+            transfer_result = timeout(TIMEOUT, transfer) => assert_eq!(transfer_result.unwrap().unwrap(), Vote::new(1, 1)),
         }
         replica_task.abort();
     }
@@ -775,7 +782,7 @@ mod tests {
         let network = test_network(dir.path());
         *network.vote.lock() = Some(Vote::new(2, 3));
         let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), network);
-        let mut tries_to_send = async |vote| {
+        let mut is_send_attempted = async |vote| {
             let rpc = AppendEntriesRequest {
                 vote,
                 prev_log_id: None,
@@ -788,7 +795,7 @@ mod tests {
                 .unwrap_err();
             !error.to_string().contains("another leader")
         };
-        assert!(!tries_to_send(Vote::new_committed(1, 1)).await);
-        assert!(tries_to_send(Vote::new_committed(2, 3)).await);
+        assert!(!is_send_attempted(Vote::new_committed(1, 1)).await);
+        assert!(is_send_attempted(Vote::new_committed(2, 3)).await);
     }
 }

@@ -32,12 +32,12 @@ impl Proposer {
     pub(super) async fn run(self, mut command_receiver: mpsc::Receiver<(Bytes, ReplyTo)>) {
         let mut pending_commands = Vec::new();
         loop {
-            let capacity = COMMANDS_PER_ENTRY_MAX
+            let free_batch_slots = COMMANDS_PER_ENTRY_MAX
                 .saturating_sub(pending_commands.len())
                 .max(1);
             if pending_commands.is_empty() {
                 if command_receiver
-                    .recv_many(&mut pending_commands, capacity)
+                    .recv_many(&mut pending_commands, free_batch_slots)
                     .await
                     == 0
                 {
@@ -92,9 +92,9 @@ impl Proposer {
 
     async fn propose(&self, batch: BatchBuilder, reply_targets: Vec<ReplyTo>) {
         let mut outboxes_to_flush = Vec::new();
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics_receiver = self.raft.server_metrics();
         let (vote, redirect_error) = {
-            let current_metrics = metrics.borrow();
+            let current_metrics = metrics_receiver.borrow();
             (current_metrics.vote, not_leader_error(&current_metrics))
         };
         if let Some(redirect_error) = redirect_error {
@@ -109,16 +109,16 @@ impl Proposer {
             }
             return;
         }
-        let started = Instant::now();
+        let started_at = Instant::now();
         let write_result = tokio::select! {
             biased;
             write_result = self.raft.client_write(batch.build()) => write_result.ok(),
             // openraft may never respond after a leader change: a snapshot may replace the entry,
             // or this replica may have left the group.
-            _ = metrics.wait_for(|current_metrics| current_metrics.vote != vote || current_metrics.state != ServerState::Leader) => None,
+            _ = metrics_receiver.wait_for(|current_metrics| current_metrics.vote != vote || current_metrics.state != ServerState::Leader) => None,
         };
         if write_result.is_some() {
-            self.commit_latency.record(started.elapsed());
+            self.commit_latency.record(started_at.elapsed());
         }
         match write_result.map(|write_result| write_result.data) {
             Some(Replies::Index(replies)) => {
@@ -156,7 +156,7 @@ impl Proposer {
     }
 }
 
-/// Returns a redirect if this replica is not the leader. Use it only before proposing, because a
+/// Returns a redirect if this replica is not the leader. Call this only before proposing, because a
 /// redirect tells the client that the command had no effect.
 fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
     let leader = current_leader(metrics);

@@ -28,11 +28,11 @@ const READS_PER_ROUND_MAX: usize = 512;
 /// Timeout of a `ReadIndex` round, including the wait for the table to catch up.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Maximum number of queued background reads. Further ones are rejected as busy.
+/// Maximum number of queued background reads. Further reads are rejected as busy.
 const BACKGROUND_QUEUE_MAX: usize = 4096;
 /// Threads for background reads: enough to keep a disk busy, and few enough to leave CPUs for
 /// clients.
-const BACKGROUND_THREADS: usize = 8;
+const BACKGROUND_THREAD_COUNT: usize = 8;
 
 /// A linearizable read.
 pub(crate) enum ReadQuery {
@@ -63,7 +63,7 @@ type PendingRead = (ReadQuery, ReadReplyTo);
 /// A background read and the time at which it was queued.
 type QueuedRead = (Instant, PendingRead);
 
-/// Serves queries of group 0.
+/// Executes a query of group 0, given the table and its last applied index.
 pub(crate) type ClusterQueryHandler =
     Arc<dyn Fn(&dyn Table, u64, ClusterQuery) -> Result<ClusterResponse, TableError> + Send + Sync>;
 
@@ -71,28 +71,28 @@ pub(super) struct Reader {
     pub(super) group: MetaGroupId,
     pub(super) raft: Raft,
     pub(super) liveness: Arc<GroupLiveness>,
-    pub(super) machine: StateMachine,
+    pub(super) state_machine: StateMachine,
     pub(super) cluster_query_handler: ClusterQueryHandler,
 }
 
 impl Reader {
     /// Runs until the group stops.
-    pub(super) async fn run(self, queue: mpsc::Receiver<PendingRead>) {
+    pub(super) async fn run(self, read_receiver: mpsc::Receiver<PendingRead>) {
         let Self {
             group,
             raft,
             liveness,
-            machine,
+            state_machine,
             cluster_query_handler,
         } = self;
         let (background_sender, background_receiver) = mpsc::channel(BACKGROUND_QUEUE_MAX);
         let executor = ReadExecutor {
             group: group.0,
-            machine,
+            state_machine,
             cluster_query_handler,
         };
         tokio::select! {
-            () = confirm_and_dispatch((&raft, &liveness), queue, &executor, &background_sender) => {}
+            () = confirm_and_dispatch((&raft, &liveness), read_receiver, &executor, &background_sender) => {}
             () = executor.serve_background(background_receiver) => {}
         }
     }
@@ -134,11 +134,11 @@ async fn confirm_and_dispatch(
     }
 }
 
-/// Executes confirmed reads.
+/// Executes reads after leadership has been confirmed.
 #[derive(Clone)]
 struct ReadExecutor {
     group: u16,
-    machine: StateMachine,
+    state_machine: StateMachine,
     cluster_query_handler: ClusterQueryHandler,
 }
 
@@ -167,7 +167,7 @@ impl ReadExecutor {
     /// Executes each background read separately, so that no response waits for another. Rejects
     /// reads that were queued for so long that the caller has timed out and will retry.
     async fn serve_background(&self, mut receiver: mpsc::Receiver<QueuedRead>) {
-        let thread_permits = Arc::new(Semaphore::new(BACKGROUND_THREADS));
+        let thread_permits = Arc::new(Semaphore::new(BACKGROUND_THREAD_COUNT));
         while let Some((queued_at, read)) = receiver.recv().await {
             let Ok(permit) = Arc::clone(&thread_permits).acquire_owned().await else {
                 return;
@@ -217,7 +217,7 @@ impl ReadExecutor {
                 }
                 // This replica's tables are damaged, so it will soon stop and fetch a copy from
                 // another replica. `NotLeader` makes the client retry until there is a new leader.
-                Err(TableError::Damaged(_)) if self.machine.has_other_voters() => {
+                Err(TableError::Damaged(_)) if self.state_machine.has_other_voters() => {
                     outbox.enqueue(|out| RequestError::NotLeader(None).write(out, id, self.group));
                 }
                 Err(error) => {
@@ -233,15 +233,17 @@ impl ReadExecutor {
         }
     }
 
-    fn read(&self, request: ReadQuery) -> Result<ReadResponse, TableError> {
-        self.machine.read(|table, applied_index| match request {
-            ReadQuery::Index(query) => {
-                query_index(table, applied_index, &query).map(ReadResponse::Index)
-            }
-            ReadQuery::Cluster(query) => {
-                (self.cluster_query_handler)(table, applied_index, query).map(ReadResponse::Cluster)
-            }
-        })
+    fn read(&self, read_query: ReadQuery) -> Result<ReadResponse, TableError> {
+        self.state_machine
+            .read(|table, applied_index| match read_query {
+                ReadQuery::Index(query) => {
+                    query_index(table, applied_index, &query).map(ReadResponse::Index)
+                }
+                ReadQuery::Cluster(query) => {
+                    (self.cluster_query_handler)(table, applied_index, query)
+                        .map(ReadResponse::Cluster)
+                }
+            })
     }
 
     fn reject(&self, reads: Vec<PendingRead>, error: &RequestError) {
@@ -257,12 +259,12 @@ enum ReadResponse {
     Cluster(ClusterResponse),
 }
 
-fn redirect_error(forward: ForwardToLeader<u64, Replica>) -> RequestError {
-    let address = forward
+fn redirect_error(forward_to_leader: ForwardToLeader<u64, Replica>) -> RequestError {
+    let address = forward_to_leader
         .leader_node
         .map(|node| node.address)
         .unwrap_or_default();
-    RequestError::NotLeader(forward.leader_id.map(|id| (id, address)))
+    RequestError::NotLeader(forward_to_leader.leader_id.map(|id| (id, address)))
 }
 
 #[cfg(test)]
@@ -290,12 +292,12 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let tables = Tables::Index(FjallStore::open(&dir.path().join("tables")).unwrap());
-        let machine = StateMachine::open(MetaGroupId(1), tables, dir.path()).unwrap();
+        let state_machine = StateMachine::open(MetaGroupId(1), tables, dir.path()).unwrap();
         let cluster_query_handler: ClusterQueryHandler =
             Arc::new(|_, _, _| Err(TableError::Corrupt("unexpected cluster query".into())));
         let executor = ReadExecutor {
             group: 1,
-            machine,
+            state_machine,
             cluster_query_handler,
         };
 

@@ -14,13 +14,14 @@ use tokio::sync::oneshot;
 /// Why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum RequestError {
-    /// No effect: this replica is not the leader. Carries the leader's id and address, if known.
+    /// The request had no effect, because this replica is not the leader. Carries the leader's id
+    /// and address, if known.
     NotLeader(Option<(u64, String)>),
-    /// The command may have been applied, or may still be.
+    /// The command may have been applied already, or may be applied later.
     OutcomeUnknown,
-    /// No effect, and retrying will not help.
+    /// The request had no effect, and retrying will not help.
     Rejected(String),
-    /// No effect: the queue is full.
+    /// The request had no effect, because the queue is full.
     Busy,
 }
 
@@ -71,16 +72,17 @@ pub(crate) fn enqueue_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
     group: u16,
-    value: &T,
+    response: &T,
     oversize_error: &RequestError,
 ) {
-    if !outbox.enqueue(|out| Frame::write(out, id, Kind::Done, group, value)) {
+    if !outbox.enqueue(|out| Frame::write(out, id, Kind::Done, group, response)) {
         outbox.enqueue(|out| oversize_error.write(out, id, group));
     }
 }
 
-/// Queues the response to a read of group 0. The map and status grow with the cluster, so clients
-/// at feature level `LARGE_RESPONSES_LEVEL` or above accept responses larger than one message.
+/// Queues the response to a read of group 0. The cluster map and status responses grow with the
+/// cluster, so clients at feature level `LARGE_RESPONSES_LEVEL` or above accept responses larger
+/// than one message.
 pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
@@ -152,7 +154,7 @@ pub(super) fn respond(
 pub(super) fn mark_for_flush(outboxes_to_flush: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
     if !outboxes_to_flush
         .iter()
-        .any(|other| Arc::ptr_eq(other, &outbox))
+        .any(|marked_outbox| Arc::ptr_eq(marked_outbox, &outbox))
     {
         outboxes_to_flush.push(outbox);
     }

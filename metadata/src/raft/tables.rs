@@ -157,8 +157,9 @@ impl Tables {
             Self::Index(store) => store.install(snapshot),
         }
     }
-    /// Describes any damage that a copy from another replica can repair. Returns `None` for group
-    /// 0, whose tables are in the same store as the log and are not checked separately.
+    /// Returns a description of any damage that can be repaired by copying the tables from another
+    /// replica. Returns `None` for group 0, whose tables are in the same store as the log and are
+    /// not checked separately.
     pub(crate) fn repairable_damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
@@ -175,7 +176,7 @@ impl Tables {
             }
         }
     }
-    /// Returns how long full memtables have been waiting without any flush completing.
+    /// Returns how long full memtables have been waiting to be flushed, with no flush completing.
     pub(crate) fn flush_stall_duration(&self, now: Instant) -> Duration {
         match self {
             Self::Cluster(_) => Duration::ZERO,
@@ -246,8 +247,9 @@ pub(crate) fn replace_membership(
     members: &BTreeMap<u64, Replica>,
 ) -> Result<LogId, TableError> {
     let applied_log_id = read_raft_row::<LogId>(table, APPLIED_KEY)?;
-    let applied_log_id = applied_log_id
-        .ok_or_else(|| TableError::Corrupt("the tables have no applied log entry".into()))?;
+    let applied_log_id = applied_log_id.ok_or_else(|| {
+        TableError::Corrupt("the tables do not record a last applied log entry".into())
+    })?;
     let membership = Membership::new(vec![voters], members.clone());
     let stored_membership = StoredMembership::new(Some(applied_log_id), membership);
     table.put(

@@ -19,7 +19,7 @@ use tenfour_metadata_client::api::{ClusterReply, IndexReply};
 use tenfour_types::limits::RAFT_ENTRY_BYTES_MAX;
 
 openraft::declare_raft_types!(
-    /// One configuration serves all groups.
+    /// The openraft type configuration, shared by all groups.
     pub TypeConfig:
         D = Batch,
         R = Replies,
@@ -48,16 +48,17 @@ pub struct Replica {
     pub incarnation: u128,
 }
 
-/// Stored format version of a batch.
+/// Format version, stored as the first byte of each batch.
 const FORMAT_VERSION: u8 = 1;
-const FORMAT_BYTES: usize = 1;
-const LENGTH_BYTES: usize = 4;
+const FORMAT_VERSION_BYTES: usize = 1;
+const LENGTH_PREFIX_BYTES: usize = 4;
 /// Bytes reserved for the log id and framing around a batch.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// Maximum size of a batch, in bytes.
 const BATCH_BYTES_MAX: usize = RAFT_ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
 /// Maximum size of an encoded envelope, in bytes.
-pub(crate) const ENVELOPE_BYTES_MAX: usize = BATCH_BYTES_MAX - FORMAT_BYTES - LENGTH_BYTES;
+pub(crate) const ENVELOPE_BYTES_MAX: usize =
+    BATCH_BYTES_MAX - FORMAT_VERSION_BYTES - LENGTH_PREFIX_BYTES;
 
 /// Length-prefixed encoded envelopes. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
@@ -71,19 +72,21 @@ impl Batch {
 
     /// Iterates over the envelopes. On malformed data it yields an error and ends.
     pub(crate) fn envelopes(&self) -> impl Iterator<Item = Result<Bytes, MalformedBatch>> + '_ {
-        let mut rest = match self.0.split_first() {
-            Some((&FORMAT_VERSION, _)) => Some(self.0.slice(FORMAT_BYTES..)),
+        let mut unparsed_bytes = match self.0.split_first() {
+            Some((&FORMAT_VERSION, _)) => Some(self.0.slice(FORMAT_VERSION_BYTES..)),
             _ => None,
         };
-        let mut is_malformed = rest.is_none();
+        let mut has_pending_format_error = unparsed_bytes.is_none();
         std::iter::from_fn(move || {
-            if std::mem::take(&mut is_malformed) {
+            if std::mem::take(&mut has_pending_format_error) {
                 return Some(Err(MalformedBatch));
             }
-            let remaining = rest.as_mut().filter(|remaining| !remaining.is_empty())?;
+            let remaining = unparsed_bytes
+                .as_mut()
+                .filter(|remaining| !remaining.is_empty())?;
             let envelope = take_envelope(remaining);
             if envelope.is_none() {
-                rest = None;
+                unparsed_bytes = None;
             }
             Some(envelope.ok_or(MalformedBatch))
         })
@@ -91,9 +94,14 @@ impl Batch {
 }
 
 fn take_envelope(remaining: &mut Bytes) -> Option<Bytes> {
-    let (length_field, _) = remaining.split_first_chunk::<LENGTH_BYTES>()?;
-    let end = LENGTH_BYTES.checked_add(u32::from_le_bytes(*length_field) as usize)?;
-    (end <= remaining.len()).then(|| remaining.split_to(end).slice(LENGTH_BYTES..))
+    let (length_field, _) = remaining.split_first_chunk::<LENGTH_PREFIX_BYTES>()?;
+    let envelope_end =
+        LENGTH_PREFIX_BYTES.checked_add(u32::from_le_bytes(*length_field) as usize)?;
+    (envelope_end <= remaining.len()).then(|| {
+        remaining
+            .split_to(envelope_end)
+            .slice(LENGTH_PREFIX_BYTES..)
+    })
 }
 
 /// A batch that is corrupt or has an unsupported format.
@@ -113,7 +121,7 @@ impl BatchBuilder {
 
     /// Adds an envelope. Returns `false` if it does not fit.
     pub(crate) fn push(&mut self, envelope: &[u8]) -> bool {
-        if self.0.len() + LENGTH_BYTES + envelope.len() > BATCH_BYTES_MAX {
+        if self.0.len() + LENGTH_PREFIX_BYTES + envelope.len() > BATCH_BYTES_MAX {
             return false;
         }
         self.0.put_u32_le(envelope.len() as u32);
@@ -160,7 +168,7 @@ pub enum Replies {
     /// The entry carried no batch.
     #[default]
     None,
-    /// Replies of one of metadata groups 1..n.
+    /// Replies of a metadata group other than group 0.
     Index(Vec<IndexReply>),
     /// Replies of group 0, each with the number of the fence that the other groups must commit
     /// before the reply is sent (0 for none).

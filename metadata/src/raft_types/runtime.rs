@@ -15,7 +15,7 @@ tokio::task_local! {
     static SUPERVISOR: Supervisor;
 }
 
-/// Records the first failure among the tasks of one Raft group. Clones share it.
+/// Records the first failure among the tasks of one Raft group. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct Supervisor(Arc<OnceLock<String>>);
 
@@ -23,10 +23,10 @@ impl Supervisor {
     /// Runs a future. A panic in it, or in any task that openraft spawns from it, is recorded and
     /// then propagates as usual.
     pub(crate) async fn run<F: Future>(self, future: F) -> F::Output {
-        let outcome = SUPERVISOR
+        let unwind_result = SUPERVISOR
             .scope(self.clone(), AssertUnwindSafe(future).catch_unwind())
             .await;
-        outcome.unwrap_or_else(|panic_payload| {
+        unwind_result.unwrap_or_else(|panic_payload| {
             let formatted_message = panic_payload.downcast_ref::<String>().map(String::as_str);
             let message =
                 formatted_message.or_else(|| panic_payload.downcast_ref::<&str>().copied());

@@ -1,5 +1,6 @@
 //! Snapshots and incremental backups in transit. They are streamed in chunks from a frozen table,
-//! and received into a file. Memory use is a few chunks, whatever the size.
+//! and received into a file. Only a few chunks are in memory at a time, regardless of the
+//! snapshot's size.
 //!
 //! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own snapshot transport. That
 //! transport is not used, so those implementations return errors. Data moves through
@@ -28,11 +29,11 @@ pub struct SnapshotStream(StreamState);
 type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), TableError> + Send>;
 
 enum StreamState {
-    /// Outgoing, and not started yet.
-    Frozen(SnapshotWriter),
-    /// Being streamed by a thread.
+    /// An outgoing snapshot whose streaming has not started.
+    NotStarted(SnapshotWriter),
+    /// Chunks arrive on this channel, from a blocking thread or from the network.
     Streaming(mpsc::Receiver<io::Result<Bytes>>),
-    /// Received, or being received.
+    /// An incoming snapshot, partly or fully written to this file.
     File(File),
     Empty,
 }
@@ -46,10 +47,10 @@ impl SnapshotStream {
     pub(crate) fn from_writer(
         write: impl FnOnce(&mut dyn Write) -> Result<(), TableError> + Send + 'static,
     ) -> Self {
-        Self(StreamState::Frozen(Box::new(write)))
+        Self(StreamState::NotStarted(Box::new(write)))
     }
 
-    /// Wraps incoming chunks, to be installed directly.
+    /// Wraps a channel of incoming chunks, so that they can be installed without a temporary file.
     pub(crate) fn from_chunks(chunks: mpsc::Receiver<io::Result<Bytes>>) -> Self {
         Self(StreamState::Streaming(chunks))
     }
@@ -91,19 +92,20 @@ impl SnapshotStream {
         Ok(match self.0 {
             StreamState::Streaming(chunks) => Box::new(ChunkReader {
                 chunks,
-                current: Bytes::new(),
+                current_chunk: Bytes::new(),
             }),
             StreamState::File(mut file) => {
                 file.rewind()?;
                 Box::new(io::BufReader::with_capacity(CHUNK_BYTES, file))
             }
-            StreamState::Frozen(_) | StreamState::Empty => Box::new(io::empty()),
+            StreamState::NotStarted(_) | StreamState::Empty => Box::new(io::empty()),
         })
     }
 
     fn start_streaming(&mut self) {
-        if let StreamState::Frozen(_) = self.0
-            && let StreamState::Frozen(write) = std::mem::replace(&mut self.0, StreamState::Empty)
+        if let StreamState::NotStarted(_) = self.0
+            && let StreamState::NotStarted(write) =
+                std::mem::replace(&mut self.0, StreamState::Empty)
         {
             let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
             tokio::task::spawn_blocking(move || {
@@ -135,7 +137,7 @@ struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    fn send(&mut self) -> io::Result<()> {
+    fn send_buffered_chunk(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -148,32 +150,34 @@ impl ChunkWriter {
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let copied_bytes = bytes.len().min(CHUNK_BYTES - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..copied_bytes]);
+        let copied_len = bytes.len().min(CHUNK_BYTES - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..copied_len]);
         if self.buffer.len() == CHUNK_BYTES {
-            self.send()?;
+            self.send_buffered_chunk()?;
         }
-        Ok(copied_bytes)
+        Ok(copied_len)
     }
     fn flush(&mut self) -> io::Result<()> {
-        self.send()
+        self.send_buffered_chunk()
     }
 }
 
 struct ChunkReader {
     chunks: mpsc::Receiver<io::Result<Bytes>>,
-    current: Bytes,
+    current_chunk: Bytes,
 }
 
 impl Read for ChunkReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.current.is_empty() {
+        if self.current_chunk.is_empty() {
             match self.chunks.blocking_recv() {
-                Some(chunk) => self.current = chunk?,
+                Some(chunk) => self.current_chunk = chunk?,
                 None => return Ok(0),
             }
         }
-        let bytes = self.current.split_to(out.len().min(self.current.len()));
+        let bytes = self
+            .current_chunk
+            .split_to(out.len().min(self.current_chunk.len()));
         out[..bytes.len()].copy_from_slice(&bytes);
         Ok(bytes.len())
     }

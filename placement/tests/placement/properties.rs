@@ -14,7 +14,7 @@ const SHARDS_PER_STRIPE: usize = 14;
 
 /// Returns a cluster with the given number of disks per node. Node *i* is in rack *i* mod
 /// `rack_count`, and all weights are 1000.
-fn cluster(disk_counts: &[u32], rack_count: u32) -> ClusterMap {
+fn build_cluster(disk_counts: &[u32], rack_count: u32) -> ClusterMap {
     let mut map = ClusterMap {
         epoch: Epoch(1),
         ..ClusterMap::default()
@@ -88,7 +88,7 @@ fn slots_per_disk(map: &ClusterMap, groups: &[PlacementGroup]) -> BTreeMap<DiskI
     slot_counts
 }
 
-/// Returns the largest relative deviation of a disk's load from its weighted share.
+/// Returns the largest relative deviation of a disk's slot count from its share by weight.
 fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
     let is_usable =
         |disk: &Disk| disk.state == DiskState::Up && map.nodes[&disk.node].state != NodeState::Out;
@@ -101,11 +101,11 @@ fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
     let total_slots = (groups.len() * SHARDS_PER_STRIPE) as f64;
     slots_per_disk(map, groups)
         .iter()
-        .map(|(id, &load)| (&map.disks[id], load as f64))
+        .map(|(id, &slot_count)| (&map.disks[id], slot_count as f64))
         .filter(|(disk, _)| is_usable(disk))
-        .map(|(disk, load)| {
+        .map(|(disk, slot_count)| {
             let expected_slots = total_slots * f64::from(disk.weight) / total_weight;
-            (load - expected_slots).abs() / expected_slots
+            (slot_count - expected_slots).abs() / expected_slots
         })
         .fold(0.0, f64::max)
 }
@@ -114,7 +114,7 @@ fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
 fn groups_are_maximally_spread_for_any_node_count() {
     for node_count in 1..=30 {
         for disks_per_node in [1, 2, 5] {
-            let map = cluster(&vec![disks_per_node; node_count], 3);
+            let map = build_cluster(&vec![disks_per_node; node_count], 3);
             for group in plan(&map, 64) {
                 let shards_per_node =
                     shards_per_domain(group_disks(&group), |disk| map.node_of(disk));
@@ -131,10 +131,10 @@ fn groups_are_maximally_spread_for_any_node_count() {
 #[test]
 fn group_is_spread_evenly_over_disks_of_single_node() {
     for disk_count in 1..=20 {
-        let map = cluster(&[disk_count], 1);
+        let map = build_cluster(&[disk_count], 1);
         for group in plan(&map, 64) {
             assert_eq!(
-                shards_per_domain(group_disks(&group), |target| target),
+                shards_per_domain(group_disks(&group), |disk| disk),
                 even_distribution(SHARDS_PER_STRIPE, disk_count as usize)
             );
         }
@@ -144,7 +144,7 @@ fn group_is_spread_evenly_over_disks_of_single_node() {
 #[test]
 fn group_is_spread_evenly_over_racks_with_enough_nodes() {
     for rack_count in 1..=20 {
-        let map = cluster(&[1; 60], rack_count);
+        let map = build_cluster(&[1; 60], rack_count);
         for group in plan(&map, 64) {
             let rack_of_disk = |disk| {
                 map.nodes[&map.node_of(disk).expect("the disk should be in the map")]
@@ -152,7 +152,7 @@ fn group_is_spread_evenly_over_racks_with_enough_nodes() {
                     .clone()
             };
             assert_eq!(
-                shards_per_domain(group_disks(&group), |target| map.node_of(target)),
+                shards_per_domain(group_disks(&group), |disk| map.node_of(disk)),
                 [1; SHARDS_PER_STRIPE],
                 "{rack_count} racks"
             );
@@ -167,17 +167,17 @@ fn group_is_spread_evenly_over_racks_with_enough_nodes() {
 
 #[test]
 fn small_rack_gets_at_most_one_shard_per_node() {
-    let mut map = cluster(&[1; 16], 1);
+    let mut map = build_cluster(&[1; 16], 1);
     add_node(&mut map, 100, "small", 4);
     add_node(&mut map, 101, "small", 4);
     for group in plan(&map, 64) {
         assert_eq!(
-            shards_per_domain(group_disks(&group), |target| map.node_of(target)),
+            shards_per_domain(group_disks(&group), |disk| map.node_of(disk)),
             [1; SHARDS_PER_STRIPE]
         );
         assert_eq!(
-            shards_per_domain(group_disks(&group), |target| map.nodes
-                [&map.node_of(target).expect("the disk should be in the map")]
+            shards_per_domain(group_disks(&group), |disk| map.nodes
+                [&map.node_of(disk).expect("the disk should be in the map")]
                 .rack
                 .clone()),
             [12, 2]
@@ -193,7 +193,7 @@ fn hundred_disks_are_balanced_within_ten_percent() {
         (vec![4; 25], 5),
         (vec![5; 20], 20),
     ] {
-        let map = cluster(&disk_counts, rack_count);
+        let map = build_cluster(&disk_counts, rack_count);
         let groups = plan(&map, default_group_count(map.disks.len()));
         let deviation = max_imbalance(&map, &groups);
         assert!(
@@ -205,7 +205,7 @@ fn hundred_disks_are_balanced_within_ten_percent() {
 
 #[test]
 fn plans_and_rebalances_a_thousand_disks() {
-    let mut map = cluster(&[10; 100], 20);
+    let mut map = build_cluster(&[10; 100], 20);
     let groups = plan(&map, default_group_count(map.disks.len()));
     let deviation = max_imbalance(&map, &groups);
     assert!(deviation < 0.1, "{deviation}");
@@ -219,15 +219,15 @@ fn plans_and_rebalances_a_thousand_disks() {
         .expect("the node should be in the map")
         .state = NodeState::Out;
     assert_near_minimum(
-        rebalance_and_check(&groups, &map, "a node of a hundred leaves").1,
+        rebalance_and_check(&groups, &map, "after removing one of 100 nodes").1,
         min_moves,
-        "a node of a hundred leaves",
+        "after removing one of 100 nodes",
     );
 }
 
 #[test]
 fn slot_counts_are_proportional_to_disk_weights() {
-    let mut map = cluster(&[4; 25], 5);
+    let mut map = build_cluster(&[4; 25], 5);
     for (id, disk) in &mut map.disks {
         disk.weight = [1000, 2000, 4000, 3700][(id.0 % 4) as usize];
     }
@@ -238,7 +238,7 @@ fn slot_counts_are_proportional_to_disk_weights() {
 
 #[test]
 fn every_disk_shares_groups_with_nearly_every_other() {
-    let mut map = cluster(&[1; 100], 1);
+    let mut map = build_cluster(&[1; 100], 1);
     let min_partner_count = |map: &ClusterMap| {
         let mut partners: BTreeMap<DiskId, BTreeSet<DiskId>> = BTreeMap::new();
         for group in plan(map, 1024) {
@@ -278,13 +278,13 @@ fn rebalance_and_check(
     label: &str,
 ) -> (Vec<PlacementGroup>, usize) {
     let new_groups = rebalance(old_groups, map);
-    for (group, fresh_group) in new_groups.iter().zip(plan(map, old_groups.len())) {
-        let (shards_per_node, fresh_shards_per_node) = (
+    for (group, replanned_group) in new_groups.iter().zip(plan(map, old_groups.len())) {
+        let (shards_per_node, replanned_shards_per_node) = (
             shards_per_domain(group_disks(group), |disk| map.node_of(disk)),
-            shards_per_domain(group_disks(&fresh_group), |disk| map.node_of(disk)),
+            shards_per_domain(group_disks(&replanned_group), |disk| map.node_of(disk)),
         );
         assert_eq!(
-            shards_per_node, fresh_shards_per_node,
+            shards_per_node, replanned_shards_per_node,
             "{label}: the spread over nodes differs from a new plan"
         );
         let rack_of_disk = |disk| {
@@ -294,7 +294,7 @@ fn rebalance_and_check(
         };
         assert_eq!(
             shards_per_domain(group_disks(group), rack_of_disk),
-            shards_per_domain(group_disks(&fresh_group), rack_of_disk),
+            shards_per_domain(group_disks(&replanned_group), rack_of_disk),
             "{label}: the spread over racks differs from a new plan"
         );
     }
@@ -307,7 +307,8 @@ fn rebalance_and_check(
         assert_eq!(
             slot.sources.contains(&slot_move.from),
             is_old_disk_in_map,
-            "{label}: the old disk must be a source"
+            "{label}: a moved slot must list its old disk as a source, if that disk is still in \
+             the map"
         );
         assert!(
             !slot.sources.contains(&slot.disk),
@@ -338,7 +339,7 @@ fn removing_a_disk_moves_few_other_slots() {
         (vec![10; 4], 2),
         (vec![14], 1),
     ] {
-        let mut map = cluster(&disk_counts, rack_count);
+        let mut map = build_cluster(&disk_counts, rack_count);
         let groups = plan(&map, default_group_count(map.disks.len()));
         let removed_disk = DiskId(map.disks.len() as u32 / 2);
         let min_moves = slots_per_disk(&map, &groups)[&removed_disk];
@@ -366,13 +367,13 @@ fn removing_a_node_moves_few_other_slots() {
         (vec![1; 14], 1),
         (vec![1; 10], 1),
     ] {
-        let mut map = cluster(&disk_counts, rack_count);
+        let mut map = build_cluster(&disk_counts, rack_count);
         let groups = plan(&map, default_group_count(map.disks.len()));
         let removed_node = NodeId(disk_counts.len() as u32 / 2);
         let min_moves: usize = slots_per_disk(&map, &groups)
             .iter()
             .filter(|(disk, _)| map.node_of(**disk) == Some(removed_node))
-            .map(|(_, load)| load)
+            .map(|(_, slot_count)| slot_count)
             .sum();
         map.nodes
             .get_mut(&removed_node)
@@ -395,7 +396,7 @@ fn adding_a_node_moves_few_slots_beyond_its_share() {
         (vec![1; 5], 1),
         (vec![14], 1),
     ] {
-        let mut map = cluster(&disk_counts, rack_count);
+        let mut map = build_cluster(&disk_counts, rack_count);
         let group_count = default_group_count(map.disks.len());
         let groups = plan(&map, group_count);
         let (node_id, disks_per_node) = (disk_counts.len() as u32, disk_counts[0]);
@@ -410,7 +411,7 @@ fn adding_a_node_moves_few_slots_beyond_its_share() {
         let new_node_slot_count: usize = slots_per_disk(&map, &new_groups)
             .iter()
             .filter(|(disk, _)| map.node_of(**disk) == Some(NodeId(node_id)))
-            .map(|(_, load)| load)
+            .map(|(_, slot_count)| slot_count)
             .sum();
         assert_near_minimum(move_count, new_node_slot_count, &label);
     }
@@ -418,7 +419,7 @@ fn adding_a_node_moves_few_slots_beyond_its_share() {
 
 #[test]
 fn down_node_keeps_its_slots() {
-    let mut map = cluster(&[4; 25], 5);
+    let mut map = build_cluster(&[4; 25], 5);
     let groups = plan(&map, 1024);
     assert_eq!(rebalance(&groups, &map), groups);
     map.nodes
@@ -430,11 +431,11 @@ fn down_node_keeps_its_slots() {
 
 #[test]
 fn growth_to_twenty_nodes_stays_spread_and_balanced() {
-    let mut map = cluster(&[14], 1);
+    let mut map = build_cluster(&[14], 1);
     let mut groups = plan(&map, 1024);
-    for node in 1..20 {
-        add_node(&mut map, node, &format!("rack{node}"), 14);
-        groups = rebalance_and_check(&groups, &map, &format!("{} nodes", node + 1)).0;
+    for node_id in 1..20 {
+        add_node(&mut map, node_id, &format!("rack{node_id}"), 14);
+        groups = rebalance_and_check(&groups, &map, &format!("{} nodes", node_id + 1)).0;
         // Simulate the completion of repair.
         groups
             .iter_mut()
@@ -443,7 +444,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     }
     for group in &groups {
         assert_eq!(
-            shards_per_domain(group_disks(group), |target| map.node_of(target)),
+            shards_per_domain(group_disks(group), |disk| map.node_of(disk)),
             [1; SHARDS_PER_STRIPE]
         );
     }
@@ -451,7 +452,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
 
 #[test]
 fn repeated_moves_list_each_source_once() {
-    let mut map = cluster(&[1; 20], 1);
+    let mut map = build_cluster(&[1; 20], 1);
     let groups = plan(&map, 64);
     let first_disk = groups[0].slots[0].disk;
     map.nodes
@@ -482,7 +483,7 @@ fn repeated_moves_list_each_source_once() {
 
 #[test]
 fn slot_with_many_sources_is_not_moved_for_balance() {
-    let mut map = cluster(&[1; 20], 1);
+    let mut map = build_cluster(&[1; 20], 1);
     let mut groups = plan(&map, 64);
     add_node(&mut map, 20, "rack0", 1);
     let set_source_count = |groups: &mut Vec<PlacementGroup>, source_count: u32| {
@@ -504,13 +505,13 @@ fn slot_with_many_sources_is_not_moved_for_balance() {
     assert_eq!(
         diff(&groups, &rebalance(&groups, &map)).len(),
         slots_per_disk(&map, &groups)[&DiskId(3)],
-        "lost slots must still move"
+        "slots on a removed node must move regardless of their source count"
     );
 }
 
 #[test]
 fn no_disks_yield_no_plan() {
-    let mut map = cluster(&[1; 14], 1);
+    let mut map = build_cluster(&[1; 14], 1);
     let groups = plan(&map, 64);
     map.nodes
         .values_mut()
@@ -558,13 +559,13 @@ fn digest(groups: &[PlacementGroup]) -> u64 {
     })
 }
 
-/// Replicas of different releases plan, refill and rebalance the same cluster, and must get
-/// identical results. The expected digests are those of the first release.
+/// Replicas that run different releases must get identical results from `plan`, `refill` and
+/// `rebalance`. The expected digests are those of the first release.
 #[test]
 fn plan_matches_first_release() {
     let clusters = [
         (
-            cluster(&[1; 3], 1),
+            build_cluster(&[1; 3], 1),
             64,
             [
                 0xfce7_a1ed_3bd3_5bac,
@@ -573,7 +574,7 @@ fn plan_matches_first_release() {
             ],
         ),
         (
-            cluster(&[12; 14], 1),
+            build_cluster(&[12; 14], 1),
             256,
             [
                 0x9112_a91c_35c1_1a92,
@@ -582,7 +583,7 @@ fn plan_matches_first_release() {
             ],
         ),
         (
-            cluster(&[4; 60], 7),
+            build_cluster(&[4; 60], 7),
             512,
             [
                 0x7e39_157d_15f0_5350,
@@ -591,7 +592,7 @@ fn plan_matches_first_release() {
             ],
         ),
         (
-            cluster(&[1; 100], 20),
+            build_cluster(&[1; 100], 20),
             512,
             [
                 0xcf42_2695_ec1f_5508,
@@ -600,7 +601,7 @@ fn plan_matches_first_release() {
             ],
         ),
     ];
-    for (mut map, group_count, expected) in clusters {
+    for (mut map, group_count, expected_digests) in clusters {
         if map.nodes.len() == 100 {
             map.disks
                 .iter_mut()
@@ -623,7 +624,7 @@ fn plan_matches_first_release() {
             refill_digest,
             digest(&rebalance(&map.groups, &map)),
         ];
-        assert_eq!(digests, expected, "{} nodes", map.nodes.len());
+        assert_eq!(digests, expected_digests, "{} nodes", map.nodes.len());
     }
 }
 
@@ -641,7 +642,7 @@ fn recommended_group_count_gives_each_disk_at_least_100_slots() {
 
 #[test]
 fn healthy_groups_are_chosen_uniformly() {
-    let mut map = cluster(&[1; 40], 1);
+    let mut map = build_cluster(&[1; 40], 1);
     map.groups = plan(&map, 64);
     map.nodes
         .get_mut(&NodeId(7))
@@ -665,18 +666,19 @@ fn healthy_groups_are_chosen_uniformly() {
         map.groups_at_full_width(),
         "every healthy group must be chosen"
     );
-    let expected = 6400 / counts_by_group.len();
+    let expected_count_per_group = 6400 / counts_by_group.len();
     assert!(
         counts_by_group
             .values()
-            .all(|&count| count > expected / 2 && count < expected * 2),
+            .all(|&count| count > expected_count_per_group / 2
+                && count < expected_count_per_group * 2),
         "{counts_by_group:?}"
     );
 }
 
 #[test]
 fn degraded_group_is_chosen_if_none_is_healthy() {
-    let mut map = cluster(&[1; 14], 1);
+    let mut map = build_cluster(&[1; 14], 1);
     assert_eq!(map.choose_group(1), None);
     map.groups = plan(&map, 64);
     map.nodes
@@ -686,16 +688,16 @@ fn degraded_group_is_chosen_if_none_is_healthy() {
     assert!(map.choose_group(1).is_some());
 }
 
-fn indexes(positions: &[usize]) -> Vec<ShardIndex> {
+fn shard_indexes(positions: &[usize]) -> Vec<ShardIndex> {
     positions
         .iter()
         .map(|&position| ShardIndex::new(position).expect("the shard index should be below 14"))
         .collect()
 }
 
-/// Chooses substitutes for some shards of a placement group. The shards' own disks are used only as
-/// a last resort. Disks in `avoided_disks` are never chosen, and their nodes count as holding one
-/// more shard.
+/// Chooses substitute disks for the `absent_shards` of a placement group. The shards' own disks are
+/// used only as a last resort. Disks in `avoided_disks` are never chosen, and their nodes count as
+/// holding one more shard.
 fn substitutes(
     map: &ClusterMap,
     group_id: PlacementGroupId,
@@ -727,9 +729,9 @@ fn substitutes(
 
 #[test]
 fn single_disk_is_its_own_substitute_unless_avoided() {
-    let mut map = cluster(&[1], 1);
+    let mut map = build_cluster(&[1], 1);
     map.groups = plan(&map, 1);
-    let shard_2 = indexes(&[2]);
+    let shard_2 = shard_indexes(&[2]);
     assert_eq!(
         substitutes(&map, PlacementGroupId(0), &shard_2, &[], 5),
         Some(vec![(shard_2[0], DiskId(0))])
@@ -755,7 +757,7 @@ fn single_disk_is_its_own_substitute_unless_avoided() {
 
 #[test]
 fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
-    let mut map = cluster(&[1; 14], 1);
+    let mut map = build_cluster(&[1; 14], 1);
     map.groups = plan(&map, 128);
     for down_node in [1, 5, 8, 13] {
         map.nodes
@@ -783,7 +785,7 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
             .chain(substitutes.iter().map(|&(_, disk)| disk))
             .collect();
         assert_eq!(
-            shards_per_domain(stripe_disks, |target| map.node_of(target)),
+            shards_per_domain(stripe_disks, |disk| map.node_of(disk)),
             even_distribution(SHARDS_PER_STRIPE, 10)
         );
     }
@@ -791,7 +793,7 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
 
 #[test]
 fn substitute_avoids_node_of_failed_disk() {
-    let mut map = cluster(&[1; 14], 1);
+    let mut map = build_cluster(&[1; 14], 1);
     map.groups = plan(&map, 1);
     add_node(&mut map, 14, "rack0", 2);
     add_node(&mut map, 15, "rack0", 1);
@@ -799,7 +801,7 @@ fn substitute_avoids_node_of_failed_disk() {
         let choices = substitutes(
             &map,
             PlacementGroupId(0),
-            &indexes(&[4]),
+            &shard_indexes(&[4]),
             &[DiskId(14)],
             seed,
         )
@@ -814,21 +816,25 @@ fn substitute_avoids_node_of_failed_disk() {
 
 #[test]
 fn new_stripes_use_new_nodes_before_slots_move() {
-    for (initial_nodes, final_nodes) in [(1, 14), (3, 20), (3, 7), (5, 12), (13, 14)] {
-        let mut map = cluster(&vec![2; initial_nodes], 1);
+    for (initial_node_count, final_node_count) in [(1, 14), (3, 20), (3, 7), (5, 12), (13, 14)] {
+        let mut map = build_cluster(&vec![2; initial_node_count], 1);
         map.groups = plan(&map, 16);
-        let homes = |map: &ClusterMap, group: usize| {
-            map.groups[group].slots.each_ref().map(|slot| slot.disk)
+        let home_disks = |map: &ClusterMap, group_index: usize| {
+            map.groups[group_index]
+                .slots
+                .each_ref()
+                .map(|slot| slot.disk)
         };
         assert!(
-            (0..16).all(|group| map
-                .overcrowded_shards(&homes(&map, group), Shape::FULL, |_| true)
+            (0..16).all(|group_index| map
+                .overcrowded_shards(&home_disks(&map, group_index), Shape::FULL, |_| true)
                 .is_empty()),
             "the planned groups are already evenly spread"
         );
-        (initial_nodes..final_nodes).for_each(|node| add_node(&mut map, node as u32, "new", 1));
-        for group in 0..16 {
-            let mut stripe_disks = homes(&map, group);
+        (initial_node_count..final_node_count)
+            .for_each(|node| add_node(&mut map, node as u32, "new", 1));
+        for group_index in 0..16 {
+            let mut stripe_disks = home_disks(&map, group_index);
             let crowded_shards = map.overcrowded_shards(&stripe_disks, Shape::FULL, |_| true);
             let staying_shards = ShardIndex::all().filter(|index| !crowded_shards.contains(index));
             let staying_disks: Vec<DiskId> = staying_shards
@@ -841,8 +847,8 @@ fn new_stripes_use_new_nodes_before_slots_move() {
                 .into_iter()
                 .for_each(|(index, disk)| stripe_disks[index.get()] = disk);
             assert_eq!(
-                shards_per_domain(stripe_disks, |target| map.node_of(target)),
-                even_distribution(SHARDS_PER_STRIPE, final_nodes)
+                shards_per_domain(stripe_disks, |disk| map.node_of(disk)),
+                even_distribution(SHARDS_PER_STRIPE, final_node_count)
             );
         }
     }
@@ -850,7 +856,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
 
 #[test]
 fn substitutes_are_chosen_in_proportion_to_disk_weights() {
-    let mut map = cluster(&[1; 16], 1);
+    let mut map = build_cluster(&[1; 16], 1);
     map.groups = plan(&map, 1);
     let spare_disks: Vec<DiskId> = map
         .disks
@@ -863,29 +869,29 @@ fn substitutes_are_chosen_in_proportion_to_disk_weights() {
         .expect("the disk should be in the map")
         .weight = 3000;
     let first_substitute = |seed| {
-        substitutes(&map, PlacementGroupId(0), &indexes(&[4]), &[], seed)
+        substitutes(&map, PlacementGroupId(0), &shard_indexes(&[4]), &[], seed)
             .expect("two spare disks should be available")[0]
             .1
     };
-    let heavy_disk_count = (0..1000)
+    let heavy_disk_pick_count = (0..1000)
         .filter(|&seed| first_substitute(seed) == spare_disks[0])
         .count();
     assert!(
-        (700..800).contains(&heavy_disk_count),
-        "{heavy_disk_count} of 1000; expected about 750"
+        (700..800).contains(&heavy_disk_pick_count),
+        "the heavier disk was chosen {heavy_disk_pick_count} times out of 1000; expected about 750"
     );
 }
 
 prop_compose! {
     fn any_cluster()(
-        targets_of_nodes in prop::collection::vec(1u32..6, 1..31),
-        racks in 1u32..8,
+        disk_counts in prop::collection::vec(1u32..6, 1..31),
+        rack_count in 1u32..8,
         weights in prop::collection::vec(1u32..9, 180),
         down_nodes in prop::collection::btree_set(0u32..30, 0..6),
     ) -> ClusterMap {
-        let mut map = cluster(&targets_of_nodes, racks);
-        for (target, weight) in map.disks.values_mut().zip(weights) {
-            target.weight = weight;
+        let mut map = build_cluster(&disk_counts, rack_count);
+        for (disk, weight) in map.disks.values_mut().zip(weights) {
+            disk.weight = weight;
         }
         map.groups = plan(&map, 16);
         for id in down_nodes {
@@ -902,8 +908,8 @@ proptest! {
 
     #[test]
     fn groups_are_spread_evenly_over_nodes_for_any_weights(map in any_cluster()) {
-        for row in &map.groups {
-            prop_assert_eq!(shards_per_domain(group_disks(row), |target| map.node_of(target)), even_distribution(SHARDS_PER_STRIPE, map.nodes.len()));
+        for group in &map.groups {
+            prop_assert_eq!(shards_per_domain(group_disks(group), |disk| map.node_of(disk)), even_distribution(SHARDS_PER_STRIPE, map.nodes.len()));
         }
     }
 
@@ -912,30 +918,30 @@ proptest! {
         // Use equal weights. With mixed weights, the other disks' shares change too, and more slots
         // have to move.
         let mut map = map;
-        map.disks.values_mut().for_each(|target| target.weight = 1);
-        let old = plan(&map, 128);
+        map.disks.values_mut().for_each(|disk| disk.weight = 1);
+        let old_groups = plan(&map, 128);
         let node_index = node_index.index(map.nodes.len());
         let (_, node) = map.nodes.iter_mut().nth(node_index).expect("the node index should be in range");
         node.state = NodeState::Out;
-        let is_removed = |target: DiskId| map.nodes[&map.disks[&target].node].state == NodeState::Out;
-        let minimum = old.iter().flat_map(group_disks).filter(|&target| is_removed(target)).count();
-        let moves = diff(&old, &rebalance(&old, &map)).len();
-        prop_assert!(map.nodes.len() == 1 || moves >= minimum);
-        prop_assert!(moves * 10 <= minimum * 13 + 50, "{} moves, but the minimum is {}", moves, minimum);
+        let is_removed = |disk: DiskId| map.nodes[&map.disks[&disk].node].state == NodeState::Out;
+        let min_moves = old_groups.iter().flat_map(group_disks).filter(|&disk| is_removed(disk)).count();
+        let move_count = diff(&old_groups, &rebalance(&old_groups, &map)).len();
+        prop_assert!(map.nodes.len() == 1 || move_count >= min_moves);
+        prop_assert!(move_count * 10 <= min_moves * 13 + 50, "{} moves, but the minimum is {}", move_count, min_moves);
     }
 
     #[test]
     fn adding_any_node_causes_near_minimal_movement(map in any_cluster(), disk_count in 1u32..6, rack in 0u32..8) {
-        let old = plan(&map, 128);
+        let old_groups = plan(&map, 128);
         let mut map = map;
         add_node(&mut map, 99, &format!("rack{rack}"), disk_count);
-        for target in map.disks.values_mut().filter(|target| target.node == NodeId(99)) {
-            target.weight = 4;
+        for disk in map.disks.values_mut().filter(|disk| disk.node == NodeId(99)) {
+            disk.weight = 4;
         }
-        let new = rebalance(&old, &map);
-        let share = new.iter().flat_map(group_disks).filter(|&target| map.node_of(target) == Some(NodeId(99))).count();
-        let moves = diff(&old, &new).len();
-        prop_assert!(moves * 10 <= share * 13 + 50, "{} moves for a share of {}", moves, share);
+        let new_groups = rebalance(&old_groups, &map);
+        let new_node_slot_count = new_groups.iter().flat_map(group_disks).filter(|&disk| map.node_of(disk) == Some(NodeId(99))).count();
+        let move_count = diff(&old_groups, &new_groups).len();
+        prop_assert!(move_count * 10 <= new_node_slot_count * 13 + 50, "{} moves, but the new node received only {} slots", move_count, new_node_slot_count);
     }
 
     #[test]
@@ -945,28 +951,28 @@ proptest! {
 
     #[test]
     fn substitutes_are_maximally_spread(map in any_cluster(), group in 0u32..16, seed: u64) {
-        let row = &map.groups[group as usize];
-        let absent: Vec<ShardIndex> = ShardIndex::all().filter(|&index| !map.is_usable(row.slot(index).disk)).collect();
-        let usable_disks: Vec<DiskId> = map.disks.keys().copied().filter(|&target| map.is_usable(target)).collect();
-        match substitutes(&map, PlacementGroupId(group), &absent, &[], seed) {
-            None => prop_assert!(usable_disks.is_empty() && !absent.is_empty()),
+        let placement_group = &map.groups[group as usize];
+        let absent_shards: Vec<ShardIndex> = ShardIndex::all().filter(|&index| !map.is_usable(placement_group.slot(index).disk)).collect();
+        let usable_disks: Vec<DiskId> = map.disks.keys().copied().filter(|&disk| map.is_usable(disk)).collect();
+        match substitutes(&map, PlacementGroupId(group), &absent_shards, &[], seed) {
+            None => prop_assert!(usable_disks.is_empty() && !absent_shards.is_empty()),
             Some(substitutes) => {
-                prop_assert_eq!(substitutes.iter().map(|&(index, _)| index).collect::<Vec<_>>(), absent.clone());
-                let mut all = group_disks(row);
-                for &(index, target) in &substitutes {
-                    prop_assert!(map.is_usable(target));
-                    all[index.get()] = target;
+                prop_assert_eq!(substitutes.iter().map(|&(index, _)| index).collect::<Vec<_>>(), absent_shards.clone());
+                let mut stripe_disks = group_disks(placement_group);
+                for &(index, disk) in &substitutes {
+                    prop_assert!(map.is_usable(disk));
+                    stripe_disks[index.get()] = disk;
                 }
                 // Check that no substitute could have gone to a node that has two fewer shards, or
                 // to another disk of its own node that has two fewer shards.
-                let shards_on_node = |node| all.iter().filter(|&&target| map.node_of(target) == node).count();
-                let on_disk = |id| all.iter().filter(|&&target| target == id).count();
+                let shards_on_node = |node| stripe_disks.iter().filter(|&&disk| map.node_of(disk) == node).count();
+                let shards_on_disk = |id| stripe_disks.iter().filter(|&&disk| disk == id).count();
                 for &(_, chosen_disk) in &substitutes {
                     for &other_disk in &usable_disks {
-                        let (on_chosen_node, on_other_node) = (shards_on_node(map.node_of(chosen_disk)), shards_on_node(map.node_of(other_disk)));
-                        prop_assert!(on_chosen_node <= on_other_node + 1, "{} shards on the node of substitute {}, but {} on the node of disk {}", on_chosen_node, chosen_disk, on_other_node, other_disk);
+                        let (chosen_node_shards, other_node_shards) = (shards_on_node(map.node_of(chosen_disk)), shards_on_node(map.node_of(other_disk)));
+                        prop_assert!(chosen_node_shards <= other_node_shards + 1, "{} shards on the node of substitute {}, but {} on the node of disk {}", chosen_node_shards, chosen_disk, other_node_shards, other_disk);
                         if map.node_of(chosen_disk) == map.node_of(other_disk) {
-                            prop_assert!(on_disk(chosen_disk) <= on_disk(other_disk) + 1);
+                            prop_assert!(shards_on_disk(chosen_disk) <= shards_on_disk(other_disk) + 1);
                         }
                     }
                 }
@@ -975,30 +981,30 @@ proptest! {
     }
 
     #[test]
-    fn stripe_has_best_tolerance_that_nodes_with_space_allow(map in any_cluster(), group in 0u32..16, full_flags in prop::collection::vec(any::<bool>(), 180), seed: u64) {
-        let has_space = |target: DiskId| map.accepts_shards(target) && !full_flags[target.0 as usize];
-        let mut all = map.groups[group as usize].slots.each_ref().map(|slot| slot.disk);
-        let absent: Vec<ShardIndex> = ShardIndex::all().filter(|index| !has_space(all[index.get()])).collect();
-        let others: Vec<DiskId> = all.iter().copied().filter(|target| has_space(*target)).collect();
-        let nodes: BTreeSet<_> = map.disks.keys().filter(|target| has_space(**target)).map(|target| map.node_of(*target)).collect();
-        match map.substitutes(&others, &absent, |target| u64::from(has_space(target)), seed) {
-            None => prop_assert!(nodes.is_empty()),
+    fn stripe_has_best_tolerance_that_nodes_with_space_allow(map in any_cluster(), group in 0u32..16, is_disk_full in prop::collection::vec(any::<bool>(), 180), seed: u64) {
+        let has_space = |disk: DiskId| map.accepts_shards(disk) && !is_disk_full[disk.0 as usize];
+        let mut stripe_disks = map.groups[group as usize].slots.each_ref().map(|slot| slot.disk);
+        let absent_shards: Vec<ShardIndex> = ShardIndex::all().filter(|index| !has_space(stripe_disks[index.get()])).collect();
+        let staying_disks: Vec<DiskId> = stripe_disks.iter().copied().filter(|disk| has_space(*disk)).collect();
+        let nodes_with_space: BTreeSet<_> = map.disks.keys().filter(|disk| has_space(**disk)).map(|disk| map.node_of(*disk)).collect();
+        match map.substitutes(&staying_disks, &absent_shards, |disk| u64::from(has_space(disk)), seed) {
+            None => prop_assert!(nodes_with_space.is_empty()),
             Some(substitutes) => {
-                substitutes.into_iter().for_each(|(index, target)| all[index.get()] = target);
-                prop_assert!(all.iter().all(|target| has_space(*target)));
-                let tolerance = node_tolerance(all.into_iter().filter_map(|disk| map.node_of(disk)), Shape::FULL);
-                prop_assert_eq!(tolerance, Some(tolerance_with_even_spread(nodes.len(), Shape::FULL)));
+                substitutes.into_iter().for_each(|(index, disk)| stripe_disks[index.get()] = disk);
+                prop_assert!(stripe_disks.iter().all(|disk| has_space(*disk)));
+                let tolerance = node_tolerance(stripe_disks.into_iter().filter_map(|disk| map.node_of(disk)), Shape::FULL);
+                prop_assert_eq!(tolerance, Some(tolerance_with_even_spread(nodes_with_space.len(), Shape::FULL)));
             }
         }
     }
 
     #[test]
-    fn avoided_disks_are_never_chosen(map in any_cluster(), group in 0u32..16, seed: u64, avoid in prop::collection::vec(0u32..90, 0..9)) {
-        let avoid: Vec<DiskId> = avoid.into_iter().map(DiskId).collect();
-        if let Some(substitutes) = substitutes(&map, PlacementGroupId(group), &indexes(&[0, 3, 13]), &avoid, seed) {
-            prop_assert!(substitutes.iter().all(|(_, target)| map.is_usable(*target) && !avoid.contains(target)));
+    fn avoided_disks_are_never_chosen(map in any_cluster(), group in 0u32..16, seed: u64, avoided_disks in prop::collection::vec(0u32..90, 0..9)) {
+        let avoided_disks: Vec<DiskId> = avoided_disks.into_iter().map(DiskId).collect();
+        if let Some(substitutes) = substitutes(&map, PlacementGroupId(group), &shard_indexes(&[0, 3, 13]), &avoided_disks, seed) {
+            prop_assert!(substitutes.iter().all(|(_, disk)| map.is_usable(*disk) && !avoided_disks.contains(disk)));
         } else {
-            prop_assert!(map.disks.keys().all(|target| !map.is_usable(*target) || avoid.contains(target)));
+            prop_assert!(map.disks.keys().all(|disk| !map.is_usable(*disk) || avoided_disks.contains(disk)));
         }
     }
 }

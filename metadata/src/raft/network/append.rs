@@ -1,7 +1,7 @@
-//! Sends log entries over links of any speed.
+//! Sends log entries so that replication makes progress even over slow links.
 //!
-//! openraft allows every `AppendEntries` one heartbeat interval, whatever its size, and then sends
-//! it again. On a slow link the duplicates queue up behind each other, and none is ever
+//! openraft times out every `AppendEntries` after one heartbeat interval, regardless of its size,
+//! and then resends it. On a slow link the duplicates queue up behind each other, and none is ever
 //! acknowledged in time. This module avoids that in three ways.
 //!
 //! First, a request keeps running after openraft's timeout. openraft's retry then waits for that
@@ -35,8 +35,8 @@ const BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: f64 = 16_384.0;
 
 /// How long a peer may take to acknowledge a message of this size.
-pub(super) fn transfer_timeout(bytes: usize) -> Duration {
-    (BASE_TIMEOUT + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)).scaled()
+pub(super) fn transfer_timeout(message_bytes: usize) -> Duration {
+    (BASE_TIMEOUT + Duration::from_secs_f64(message_bytes as f64 / BYTES_PER_SECOND_MIN)).scaled()
 }
 
 /// Maximum bytes of entries per request to one peer, shared by all groups. A request's latency
@@ -55,18 +55,18 @@ impl SizeLimit {
     /// bytes of the remaining entries.
     fn truncate(&self, entries: &mut Vec<Entry>) -> usize {
         let (limit, mut total_bytes, mut entry_count) = (self.0.load(Ordering::Relaxed), 0, 0);
-        for size in entries.iter().map(entry_bytes) {
-            if entry_count > 0 && total_bytes + size > limit {
+        for entry_size in entries.iter().map(entry_bytes) {
+            if entry_count > 0 && total_bytes + entry_size > limit {
                 break;
             }
-            (total_bytes, entry_count) = (total_bytes + size, entry_count + 1);
+            (total_bytes, entry_count) = (total_bytes + entry_size, entry_count + 1);
         }
         entries.truncate(entry_count);
         total_bytes
     }
 
     /// Moves the limit towards the size that could be sent within `target_latency`. The limit grows
-    /// only after it has truncated a request, and then by at most a factor of two.
+    /// only if the request was truncated, and at most doubles each time.
     fn adapt(
         &self,
         request_bytes: usize,
@@ -116,13 +116,13 @@ impl InFlightAppend {
         let (vote, prev_log_id, last_sent_log_id) = (rpc.vote, rpc.prev_log_id, last_log_id(&rpc));
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let started = Instant::now();
-            let outcome = send(&peer, group, &rpc, request_bytes, timeout).await;
+            let started_at = Instant::now();
+            let outcome = send_append(&peer, group, &rpc, request_bytes, timeout).await;
             match &outcome {
                 Ok(_) => peer.size_limit.adapt(
                     request_bytes,
                     was_truncated,
-                    started.elapsed(),
+                    started_at.elapsed(),
                     timeout.mul_f64(0.75),
                 ),
                 Err(_) => peer.size_limit.reset(),
@@ -149,15 +149,17 @@ fn last_log_id(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     rpc.entries.last().map(|entry| entry.log_id)
 }
 
-async fn send(
+async fn send_append(
     peer: &PeerConnections,
     group: u16,
     rpc: &AppendEntriesRequest<TypeConfig>,
-    bytes: usize,
+    request_bytes: usize,
     timeout: Duration,
 ) -> Result<Frame, LinkError> {
-    let (control_connection, is_bulk) =
-        (peer.link.connection().await?, bytes > BULK_THRESHOLD_BYTES);
+    let (control_connection, is_bulk) = (
+        peer.link.connection().await?,
+        request_bytes > BULK_THRESHOLD_BYTES,
+    );
     let connection = if is_bulk {
         peer.bulk_link.connection().await?
     } else {
@@ -165,8 +167,8 @@ async fn send(
     };
     let outcome = tokio::select! {
         biased;
-        outcome = connection.request_with_timeout(transfer_timeout(bytes), Kind::Append, group, encode(rpc)) => outcome,
-        () = keep_alive(&control_connection, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
+        outcome = connection.request_with_timeout(transfer_timeout(request_bytes), Kind::Append, group, encode(rpc)) => outcome,
+        () = send_heartbeats_until_closed(&control_connection, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
     };
     if is_bulk && outcome.is_err() {
         connection.close();
@@ -176,7 +178,12 @@ async fn send(
 
 /// Sends heartbeats while entries are in flight, because openraft sends none during that time.
 /// Returns when the connection closes, which happens if heartbeats get no response.
-async fn keep_alive(control_connection: &Connection, group: u16, vote: Vote, interval: Duration) {
+async fn send_heartbeats_until_closed(
+    control_connection: &Connection,
+    group: u16,
+    vote: Vote,
+    interval: Duration,
+) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,
         prev_log_id: None,
@@ -206,18 +213,20 @@ impl Client {
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
         let (peer, group, last_requested_log_id) = (
             Arc::clone(self.connections()?),
-            self.shared.group,
+            self.network.group,
             last_log_id(&rpc),
         );
         let timeout_logger = TimeoutLogger::new(peer.link.address(), timeout);
-        self.in_flight
-            .take_if(|in_flight| !in_flight.is_prefix_of(&rpc));
-        let in_flight = self
-            .in_flight
+        self.in_flight_append
+            .take_if(|in_flight_append| !in_flight_append.is_prefix_of(&rpc));
+        let in_flight_append = self
+            .in_flight_append
             .get_or_insert_with(|| InFlightAppend::start(peer, group, rpc, timeout));
-        let (last_sent_log_id, join_result) =
-            (in_flight.last_log_id, in_flight.task.join_next().await);
-        self.in_flight = None;
+        let (last_sent_log_id, join_result) = (
+            in_flight_append.last_log_id,
+            in_flight_append.task.join_next().await,
+        );
+        self.in_flight_append = None;
         drop(timeout_logger);
         let frame = join_result
             .and_then(Result::ok)

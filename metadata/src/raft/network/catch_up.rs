@@ -1,4 +1,5 @@
-//! Catches up a replica that needs entries which the Raft log no longer has.
+//! Brings a lagging replica up to date when the entries that it needs have been purged from the
+//! Raft log.
 //!
 //! openraft treats this as a snapshot transfer, after which it assumes that the replica's log
 //! matches up to the snapshot's last entry. Three methods are tried in order:
@@ -8,12 +9,13 @@
 //! 2. Resume an interrupted copy of the tables, then send the later entries from the archive.
 //! 3. Send a new copy of the tables.
 //!
-//! The replica's reported position is never trusted on its own. After either of the first two
+//! The log position that the replica reports is always verified. After either of the first two
 //! methods, the replica must pass Raft's consistency check for the snapshot's last entry. That is
 //! sufficient, because two logs that share an entry are identical up to that entry.
 //!
-//! After each step, the sender pauses for as long as the step took. The transfer therefore uses at
-//! most half the capacity of the link, the disks and the other replica.
+//! After each message, the sender pauses for as long as the message took, up to `PAUSE_MAX`. The
+//! transfer therefore normally uses at most half the capacity of the link, the disks and the other
+//! replica.
 
 use super::append::transfer_timeout;
 use super::transfers::TableCopy;
@@ -34,13 +36,13 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{sleep, timeout};
 
 /// Timeout of a request that carries no data.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+const CONTROL_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between heartbeats to a replica that is catching up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for installing a snapshot of any size. It can be long, because a failed peer is detected
 /// earlier, when its connection closes.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Maximum pause after a step.
+/// Maximum throttling pause after a message.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Target size of the entries in one message. The last entry may exceed it.
 const MESSAGE_TARGET_BYTES: usize = 2 << 20;
@@ -54,7 +56,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Why catching up a replica failed.
 #[derive(Debug, Error)]
 enum TransferError {
-    /// Retryable.
+    /// A request to the peer failed. The transfer can be retried.
     #[error(transparent)]
     Call(#[from] CallError),
     /// The tables or the log are unreadable, which is fatal for this replica.
@@ -96,7 +98,7 @@ impl Client {
         unfinished_copy: &mut Option<TableCopy>,
     ) -> Result<(), TransferError> {
         let link = self.link()?;
-        // Connect first, so that an unreachable peer takes no permit.
+        // Connect first, so that no transfer permit is held for an unreachable peer.
         link.connection().await.map_err(CallError::from)?;
         let _permit = self.acquire_permit(link, vote).await?;
         // Use a dedicated connection. A replica that is installing a snapshot ignores that group's
@@ -110,12 +112,12 @@ impl Client {
             return Ok(());
         }
         *unfinished_copy =
-            self.shared
+            self.network
                 .links
                 .transfers
-                .take_interrupted(self.shared.group, self.peer, vote);
+                .take_interrupted(self.network.group, self.peer_id, vote);
         if let Some(table_copy) = unfinished_copy
-            && self.resume(connection, table_copy).await?
+            && self.try_resume_copy(connection, table_copy).await?
         {
             let snapshot_index = table_copy.meta.last_log_id.map_or(0, |id| id.index);
             self.send_tables(connection, table_copy).await?;
@@ -143,7 +145,7 @@ impl Client {
         link: &Link,
         vote: Vote,
     ) -> Result<SemaphorePermit<'_>, TransferError> {
-        let mut permit_future = pin!(self.shared.links.transfers.permits.acquire());
+        let mut permit_future = pin!(self.network.links.transfers.permits.acquire());
         loop {
             match timeout(HEARTBEAT_INTERVAL.scaled(), &mut permit_future).await {
                 Ok(permit) => return Ok(permit.map_err(io::Error::other)?),
@@ -171,7 +173,7 @@ impl Client {
             return Ok(false);
         };
         if peer_applied_index < last_log_id.index {
-            let (mut log_source, started) = (LogSource::new(self), Instant::now());
+            let (mut log_source, started_at) = (LogSource::new(self), Instant::now());
             let Some(mut prev_log_id) = log_source
                 .read(peer_applied_index, peer_applied_index + 1)
                 .await?
@@ -182,7 +184,7 @@ impl Client {
             };
             let mut message_count = 0;
             while prev_log_id.index < last_log_id.index {
-                let step_started = Instant::now();
+                let step_started_at = Instant::now();
                 let entries = log_source
                     .read(prev_log_id.index + 1, last_log_id.index + 1)
                     .await?;
@@ -201,13 +203,13 @@ impl Client {
                     self.wait_until_applied(connection, vote, prev_log_id.index)
                         .await?;
                 }
-                throttle(step_started).await;
+                throttle(step_started_at).await;
             }
             let (entry_count, elapsed) =
-                (last_log_id.index - peer_applied_index, started.elapsed());
+                (last_log_id.index - peer_applied_index, started_at.elapsed());
             tracing::info!(
-                group = self.shared.group,
-                peer = self.peer,
+                group = self.network.group,
+                peer = self.peer_id,
                 entries = entry_count,
                 ?elapsed,
                 "a lagging replica caught up from the log"
@@ -221,14 +223,14 @@ impl Client {
     async fn peer_applied_index(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
         let status_request = self.call_on_connection::<ReplicaStatus>(
             connection,
-            STEP_TIMEOUT.scaled(),
+            CONTROL_REQUEST_TIMEOUT.scaled(),
             Kind::Status,
             |_| Ok(()),
         );
         let groups = status_request.await?.groups;
         let applied_index = groups
             .iter()
-            .find(|group_status| group_status.group.0 == self.shared.group)
+            .find(|group_status| group_status.group.0 == self.network.group)
             .map(|group_status| group_status.applied_index);
         Ok(applied_index.filter(|index| *index > 0))
     }
@@ -289,7 +291,7 @@ impl Client {
         }
     }
 
-    /// Starts a copy of the tables.
+    /// Opens a snapshot session on the peer for a new copy of the tables. Sends no data yet.
     async fn start_table_copy(
         &self,
         connection: &Connection,
@@ -304,12 +306,12 @@ impl Client {
         let session = self
             .call_on_connection(
                 connection,
-                STEP_TIMEOUT.scaled(),
+                CONTROL_REQUEST_TIMEOUT.scaled(),
                 Kind::SnapshotBegin,
                 encode(&request),
             )
             .await?;
-        let copy = TableCopy {
+        let table_copy = TableCopy {
             vote,
             meta,
             stream: *snapshot,
@@ -318,28 +320,28 @@ impl Client {
             pending_chunk: None,
             is_fully_sent: false,
         };
-        Ok(copy)
+        Ok(table_copy)
     }
 
     /// Tries to resume an interrupted copy. Returns `false` if it cannot be resumed.
-    async fn resume(
+    async fn try_resume_copy(
         &self,
         connection: &Connection,
-        copy: &mut TableCopy,
+        table_copy: &mut TableCopy,
     ) -> Result<bool, TransferError> {
         if connection.max_feature_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS_LEVEL {
             return Ok(false);
         }
         let response_future = self.call_on_connection(
             connection,
-            STEP_TIMEOUT.scaled(),
+            CONTROL_REQUEST_TIMEOUT.scaled(),
             Kind::SnapshotResume,
-            encode(&copy.session),
+            encode(&table_copy.session),
         );
         match response_future.await {
             Ok((session, received_bytes)) => {
-                copy.session = session;
-                Ok(copy.resume(received_bytes))
+                table_copy.session = session;
+                Ok(table_copy.resume(received_bytes))
             }
             Err(CallError::Rejected(_)) => Ok(false),
             Err(error) => Err(error.into()),
@@ -350,31 +352,33 @@ impl Client {
     async fn send_tables(
         &self,
         connection: &Connection,
-        copy: &mut TableCopy,
+        table_copy: &mut TableCopy,
     ) -> Result<(), TransferError> {
-        self.shared
-            .catch_up_tracker
-            .start_tracking(self.peer, copy.meta.last_log_id.map_or(0, |id| id.index));
-        let mut last_heartbeat = Instant::now();
+        self.network.catch_up_tracker.start_tracking(
+            self.peer_id,
+            table_copy.meta.last_log_id.map_or(0, |id| id.index),
+        );
+        let mut last_heartbeat_at = Instant::now();
         loop {
-            if copy.pending_chunk.is_none() {
-                copy.pending_chunk = copy.stream.next_chunk().await?;
+            if table_copy.pending_chunk.is_none() {
+                table_copy.pending_chunk = table_copy.stream.next_chunk().await?;
             }
-            let Some(chunk) = copy.pending_chunk.clone() else {
+            let Some(chunk) = table_copy.pending_chunk.clone() else {
                 break;
             };
             // openraft sends no heartbeats during a transfer. Send them here, or the peer of an
             // idle group would start an election.
-            if last_heartbeat.elapsed() > HEARTBEAT_INTERVAL.scaled() {
-                self.append(connection, copy.vote, None, Vec::new()).await?;
-                last_heartbeat = Instant::now();
+            if last_heartbeat_at.elapsed() > HEARTBEAT_INTERVAL.scaled() {
+                self.append(connection, table_copy.vote, None, Vec::new())
+                    .await?;
+                last_heartbeat_at = Instant::now();
             }
             let encode_chunk = |out: &mut Vec<u8>| {
-                out.extend_from_slice(&copy.session.to_le_bytes());
+                out.extend_from_slice(&table_copy.session.to_le_bytes());
                 out.extend_from_slice(&chunk);
                 Ok(())
             };
-            let step_started = Instant::now();
+            let step_started_at = Instant::now();
             let () = self
                 .call_on_connection(
                     connection,
@@ -383,19 +387,19 @@ impl Client {
                     encode_chunk,
                 )
                 .await?;
-            copy.acknowledged_bytes += chunk.len() as u64;
-            copy.pending_chunk = None;
-            throttle(step_started).await;
+            table_copy.acknowledged_bytes += chunk.len() as u64;
+            table_copy.pending_chunk = None;
+            throttle(step_started_at).await;
         }
-        copy.is_fully_sent = true;
+        table_copy.is_fully_sent = true;
         let install_request = self.call_on_connection(
             connection,
             INSTALL_TIMEOUT.scaled(),
             Kind::SnapshotEnd,
-            encode(&copy.session),
+            encode(&table_copy.session),
         );
         let peer_vote: Vote = install_request.await?;
-        if peer_vote > copy.vote {
+        if peer_vote > table_copy.vote {
             Err(TransferError::HigherVote(peer_vote))
         } else {
             Ok(())
@@ -403,9 +407,9 @@ impl Client {
     }
 }
 
-/// Throttles the transfer by sleeping as long as the step took.
-async fn throttle(step_started: Instant) {
-    sleep(step_started.elapsed().min(PAUSE_MAX)).await;
+/// Throttles the transfer by sleeping as long as the last message took, up to `PAUSE_MAX`.
+async fn throttle(step_started_at: Instant) {
+    sleep(step_started_at.elapsed().min(PAUSE_MAX)).await;
 }
 
 /// Reads entries from the archive, falling back to the log.
@@ -417,8 +421,8 @@ struct LogSource {
 impl LogSource {
     fn new(client: &Client) -> Self {
         Self {
-            archive: Some(client.shared.archive.reader()),
-            log: client.shared.log.reader(),
+            archive: Some(client.network.archive.reader()),
+            log: client.network.log.reader(),
         }
     }
 

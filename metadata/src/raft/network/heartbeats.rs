@@ -1,5 +1,5 @@
-//! Combined heartbeats: this process sends each peer one message that covers all groups that it
-//! leads and that include the peer.
+//! Combined heartbeats: this process sends each peer one message for all their common groups that
+//! this process leads.
 //!
 //! openraft sends an empty `AppendEntries` per group and follower several times a second. That
 //! costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the
@@ -11,10 +11,10 @@
 //! `AppendEntries` is served as follows:
 //!
 //! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others.
-//!   [`GroupLiveness`] records when the leader was last heard. `election` applies openraft's
-//!   timeouts to that time, and [`GroupLiveness::lease_rejection`] rejects candidates as openraft
-//!   would. Reads never rely on the lease: they are confirmed by their own round of messages
-//!   ([`read_index`]), sent after the read arrived.
+//!   [`GroupLiveness`] records when the leader was last heard. The `election` module measures
+//!   openraft's timeouts from that time, and [`GroupLiveness::lease_rejection`] rejects candidates
+//!   as openraft would. Reads never rely on the lease: they are confirmed by their own round of
+//!   messages ([`read_index`]), sent after the read arrived.
 //! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat
 //!   only if its persisted vote matches. Otherwise the leader sends a real `AppendEntries`, and
 //!   openraft resolves the difference.
@@ -22,13 +22,13 @@
 //!   than its leader requests a real `AppendEntries`.
 //! - *Resending entries that a follower did not receive.* If a majority may lack some entries, the
 //!   leader has not applied them. The group is then not quiet, so openraft's heartbeats run.
-//! - *Detecting a follower that lost log entries.* A follower that was rolled back has either
-//!   applied fewer entries than its leader or just started. In both cases it requests a real
-//!   `AppendEntries`.
-//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] dates each acknowledgement by
-//!   the time that its heartbeat was sent. A follower may acknowledge while a newer vote is still
-//!   being persisted. That is harmless, since the follower could equally have responded just before
-//!   voting.
+//! - *Detecting a follower that lost log entries.* A follower whose directory was rolled back has
+//!   either applied fewer entries than its leader, or has just restarted. In both cases it requests
+//!   a real `AppendEntries`.
+//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] timestamps each
+//!   acknowledgement with the send time of its heartbeat. A follower may acknowledge while a newer
+//!   vote is still being persisted. That is harmless, because it is equivalent to responding just
+//!   before the vote.
 //! - *Showing that the leader's openraft core is alive.* The core waits for each log flush, so a
 //!   leader with a hung disk goes silent and is replaced. To preserve this, no combined heartbeat
 //!   is sent for a group whose core has stalled for longer than a heartbeat interval, or in which a
@@ -94,7 +94,7 @@ pub(crate) struct GroupLiveness {
     raft: Raft,
     network: Arc<GroupNetwork>,
     /// The index of the last entry that was applied.
-    applied: watch::Receiver<u64>,
+    applied_index: watch::Receiver<u64>,
     heartbeat_interval: Duration,
     /// How long the leader's lease lasts after each heartbeat.
     lease_duration: Duration,
@@ -105,15 +105,15 @@ pub(crate) struct GroupLiveness {
     last_heartbeat_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
     leadership: Mutex<Option<Leadership>>,
-    /// The replicas that confirmed the last round of reads.
+    /// The replicas that confirmed this leader in the last `ReadIndex` round.
     last_read_majority: Mutex<BTreeSet<u64>>,
 }
 
 /// A leader's record of its followers' acknowledgements.
 struct Leadership {
     vote: Vote,
-    /// A time shortly after the election, used as the acknowledgement time of peers that have not
-    /// responded yet.
+    /// When this leader prepared its first combined heartbeat. Used as the acknowledgement time of
+    /// peers that have not responded yet.
     started_at: Instant,
     /// Send time of the last heartbeat that each peer acknowledged.
     acknowledged_at: BTreeMap<u64, Instant>,
@@ -136,7 +136,7 @@ impl GroupLiveness {
         let liveness = Arc::new(Self {
             raft,
             network,
-            applied: applied_index,
+            applied_index,
             heartbeat_interval,
             lease_duration,
             election_delay,
@@ -169,13 +169,14 @@ impl GroupLiveness {
         leader_silence > self.lease_duration + self.election_delay
     }
 
-    /// Hands timing back to openraft's own timers.
+    /// Clears the time of the last combined heartbeat, and re-enables openraft's own timers.
     pub(crate) fn resume_openraft_timers(&self) {
         *self.last_heartbeat_at.lock() = None;
         self.raft.runtime_config().tick(true);
     }
 
-    /// Returns a response that rejects a candidate, or `None` if no leader lease is valid.
+    /// While the leader's lease is valid, returns a response that rejects a candidate. Otherwise
+    /// returns `None`.
     pub(crate) fn lease_rejection(&self) -> Option<VoteResponse<u64>> {
         self.leader_silence()
             .filter(|leader_silence| *leader_silence <= self.lease_duration)?;
@@ -222,15 +223,15 @@ impl GroupLiveness {
         }
         *self.last_heartbeat_at.lock() = Some(Instant::now());
         self.raft.runtime_config().tick(false);
-        if *self.applied.borrow() < heartbeat.applied {
+        if *self.applied_index.borrow() < heartbeat.applied {
             FollowerStatus::Behind
         } else {
             FollowerStatus::UpToDate
         }
     }
 
-    /// Why the group cannot continue in this process: its core has stopped, or one of its tasks has
-    /// failed.
+    /// Returns why the group cannot continue in this process, if it has failed: its core has
+    /// stopped, or one of its tasks has failed.
     pub(crate) fn failure(&self) -> Option<String> {
         let task_failure = self
             .network
@@ -290,7 +291,7 @@ impl GroupLiveness {
                 acknowledged_at: BTreeMap::new(),
             });
         }
-        let applied_index = *self.applied.borrow();
+        let applied_index = *self.applied_index.borrow();
         let last_index = self
             .raft
             .data_metrics()
@@ -349,7 +350,8 @@ fn has_stable_membership(membership: &Membership<u64, Replica>, leader: u64) -> 
     matches!(&membership.get_joint_config()[..], [voters] if voters.contains(&leader))
 }
 
-/// During a joint configuration, requires a majority of each voter set.
+/// Whether a majority of the voters has acknowledged. A joint configuration needs a majority of
+/// each voter set.
 fn has_majority(
     membership: &Membership<u64, Replica>,
     has_acknowledged: impl Fn(&u64) -> bool,
@@ -393,21 +395,21 @@ impl PeerLinks {
             .values()
             .filter_map(Weak::upgrade)
             .collect();
-        let mut messages = BTreeMap::new();
+        let mut heartbeats_by_destination = BTreeMap::new();
         for (heartbeat, peers) in groups
             .iter()
             .filter_map(|liveness| liveness.next_heartbeat())
         {
             for (peer_id, link) in peers {
                 let destination = (peer_id, link.address().clone());
-                messages
+                heartbeats_by_destination
                     .entry(destination)
                     .or_insert_with(|| (link, Vec::new()))
                     .1
                     .push(heartbeat);
             }
         }
-        messages
+        heartbeats_by_destination
     }
 
     async fn send_to_peer(
@@ -428,14 +430,14 @@ impl PeerLinks {
             .request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats))
             .await;
         drop(timeout_logger);
-        let Some(fallbacks) = response.ok().as_ref().and_then(decode_fallback_groups) else {
+        let Some(fallback_groups) = response.ok().as_ref().and_then(decode_fallback_groups) else {
             return;
         };
         for heartbeat in heartbeats {
             let Some(liveness) = self.liveness(heartbeat.group) else {
                 continue;
             };
-            let fallback = fallbacks.get(&heartbeat.group);
+            let fallback = fallback_groups.get(&heartbeat.group);
             if fallback.is_none_or(|is_following| *is_following) {
                 liveness.record_ack(peer_id, heartbeat.vote, sent_at);
             }
@@ -459,9 +461,9 @@ pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     if Level::process_max() < GROUP_HEARTBEATS_LEVEL {
         return std::future::pending().await;
     }
-    let timeout = timing.heartbeat_interval.scaled();
+    let heartbeat_interval = timing.heartbeat_interval.scaled();
     let mut send_tasks: BTreeMap<(u64, HostPort), JoinHandle<()>> = BTreeMap::new();
-    let mut ticks = tokio::time::interval(timeout);
+    let mut ticks = tokio::time::interval(heartbeat_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -471,7 +473,7 @@ pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
             send_tasks.entry(destination).or_insert_with(|| {
                 tokio::spawn(async move {
                     links
-                        .send_to_peer(peer_id, &link, &heartbeats, timeout)
+                        .send_to_peer(peer_id, &link, &heartbeats, heartbeat_interval)
                         .await;
                 })
             });

@@ -23,11 +23,12 @@ pub(super) struct TableCopy {
     pub(super) stream: SnapshotStream,
     /// The receiver's id for this transfer.
     pub(super) session: u64,
-    /// Bytes that the replica is known to have.
+    /// Number of bytes that the replica has acknowledged.
     pub(super) acknowledged_bytes: u64,
-    /// The next chunk, which the replica may already have.
+    /// The chunk being sent. It is unacknowledged, but the replica may have received it.
     pub(super) pending_chunk: Option<Bytes>,
-    /// Everything was sent and may have been installed, so the copy cannot be resumed.
+    /// Set once all chunks have been sent. The peer may then have installed the copy, so it cannot
+    /// be resumed.
     pub(super) is_fully_sent: bool,
 }
 

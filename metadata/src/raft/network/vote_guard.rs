@@ -6,7 +6,7 @@
 //! an extra rule to all candidates, including itself:
 //!
 //! - Once the replica has heard from a leader, the candidate's log must reach that leader's commit
-//!   position. A candidate without it could not win a correct election anyway.
+//!   position. A candidate with a shorter log could not win a correct election anyway.
 //! - Until then, the candidate's log must be as recent as that of every voter that responds. The
 //!   voter with the most recent log may be unable to win, so this rule applies only for a limited
 //!   time after startup.
@@ -48,9 +48,9 @@ impl VoteGuard {
         logs.committed_log_id = logs.committed_log_id.max(committed_log_id);
     }
 
-    /// Returns a rejection if the candidate's log is known to be too old. Rejects every candidate
-    /// until this replica has polled the other voters or heard from a leader. `None` leaves the
-    /// decision to openraft. `vote` is this replica's current vote.
+    /// Returns a rejection if the candidate's log is known to be out of date. Rejects every
+    /// candidate until this replica has polled the other voters or heard from a leader. `None`
+    /// leaves the decision to openraft. `vote` is this replica's current vote.
     pub(in crate::raft) fn rejection(
         &self,
         request: &VoteRequest<u64>,
@@ -76,11 +76,11 @@ pub(in crate::raft) async fn poll_peer_logs(
     own_id: u64,
     timing: RaftTiming,
 ) {
-    let (guard, interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
+    let (vote_guard, interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
     let deadline =
         Instant::now() + DEFERRAL_PERIOD_ELECTION_TIMEOUTS * timing.election_max.scaled();
     while Instant::now() < deadline
-        && guard.0.lock().committed_log_id.is_none()
+        && vote_guard.0.lock().committed_log_id.is_none()
         && network.log.last_committed().is_none()
     {
         let members = raft
@@ -96,14 +96,14 @@ pub(in crate::raft) async fn poll_peer_logs(
             .map(|(voter, replica)| fetch_last_log_id(&network, *voter, replica, interval));
         let newest_log_id = join_all(probes).await.into_iter().max().flatten();
         {
-            let mut logs = guard.0.lock();
+            let mut logs = vote_guard.0.lock();
             (logs.newest_peer_log_id, logs.has_polled_peers) =
                 (logs.newest_peer_log_id.max(newest_log_id), true);
         }
         tokio::time::sleep(interval).await;
     }
     {
-        let mut logs = guard.0.lock();
+        let mut logs = vote_guard.0.lock();
         (logs.newest_peer_log_id, logs.has_polled_peers) = (None, true);
     }
     std::future::pending::<()>().await;

@@ -11,9 +11,9 @@
 //! period. On a full disk, even segments being written are evicted.
 //!
 //! Invariant: a group's segments hold only committed entries of a single log. To ensure this, only
-//! applied entries are written, and a new replica removes any existing archive. A wrong entry could
-//! go unnoticed, because a follower does not compare a received entry with its own once it has
-//! committed that index.
+//! applied entries are written, and a new replica removes any existing archive. The invariant
+//! matters because a wrong entry could go unnoticed: once a follower has committed an index, it
+//! does not compare a received entry with its own.
 //!
 //! On-disk layout: each segment is a file `archive/<group>-<index of the first entry>.entries` in
 //! the log store directory, and holds a sequence of records:
@@ -41,7 +41,7 @@ const SEGMENT_BYTES: u64 = 8 << 20;
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = LENGTH_BYTES + CRC_BYTES;
 /// How long writes are suspended after a write error.
-const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
+const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The archive of one metadata group. Clones share state.
 #[derive(Clone)]
@@ -52,16 +52,16 @@ struct ArchiveState {
     segments: Arc<Segments>,
     writer: Mutex<Writer>,
     /// Exclusive upper bound of the readable log indexes.
-    end: AtomicU64,
+    end_index: AtomicU64,
     /// The archive holds every entry in `start_index..end_index`, unless segments have been
     /// evicted.
-    start: AtomicU64,
+    start_index: AtomicU64,
 }
 
 #[derive(Default)]
 struct Writer {
     open_segment: Option<OpenSegment>,
-    /// Index of the next expected entry.
+    /// Log index that the next appended entry should have. Any other index is a gap.
     next_index: Option<u64>,
     paused_until: Option<Instant>,
 }
@@ -75,13 +75,13 @@ struct OpenSegment {
 
 impl GroupArchive {
     pub(super) fn new(group: u16, segments: Arc<Segments>) -> Self {
-        let (start, end) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
+        let (start_index, end_index) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
         Self(Arc::new(ArchiveState {
             group,
             segments,
             writer: Mutex::default(),
-            end,
-            start,
+            end_index,
+            start_index,
         }))
     }
 
@@ -103,10 +103,10 @@ impl GroupArchive {
                 "failed to write to the Raft log archive; archiving will resume in a minute"
             );
             // The failed write leaves a gap, so `covers` must return false until archiving resumes.
-            state.start.store(u64::MAX, Ordering::Release);
+            state.start_index.store(u64::MAX, Ordering::Release);
             *writer = Writer {
                 next_index: Some(0),
-                paused_until: Some(Instant::now() + FAILURE_BACKOFF),
+                paused_until: Some(Instant::now() + WRITE_ERROR_BACKOFF),
                 open_segment: None,
             };
         }
@@ -117,7 +117,7 @@ impl GroupArchive {
         let ArchiveState {
             group,
             segments,
-            start: start_index,
+            start_index,
             ..
         } = &*self.0;
         start_index.load(Ordering::Acquire) <= from_index
@@ -137,8 +137,8 @@ impl GroupArchive {
     }
 
     /// Returns the exclusive upper bound of the readable log indexes.
-    fn end(&self) -> u64 {
-        self.0.end.load(Ordering::Acquire)
+    fn end_index(&self) -> u64 {
+        self.0.end_index.load(Ordering::Acquire)
     }
 }
 
@@ -163,7 +163,7 @@ impl ArchiveState {
                     bytes: 0,
                 });
                 if is_gap || writer.next_index.is_none() {
-                    self.start.store(index, Ordering::Release);
+                    self.start_index.store(index, Ordering::Release);
                 }
             }
             push_record(&mut records, self.group, entry)?;
@@ -181,17 +181,20 @@ impl ArchiveState {
         segment.bytes += records.len() as u64;
         self.segments
             .record_write(self.group, segment.first_index, records.len() as u64)?;
-        self.end.store(next_index, Ordering::Release);
+        self.end_index.store(next_index, Ordering::Release);
         records.clear();
         Ok(())
     }
 }
 
 fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<()> {
-    let bytes = postcard::to_stdvec(entry).map_err(io::Error::other)?;
-    records.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-    records.extend_from_slice(&checksum(&checksum_key(group, entry.log_id.index), &bytes));
-    records.extend_from_slice(&bytes);
+    let encoded_entry = postcard::to_stdvec(entry).map_err(io::Error::other)?;
+    records.extend_from_slice(&(encoded_entry.len() as u32).to_le_bytes());
+    records.extend_from_slice(&checksum(
+        &checksum_key(group, entry.log_id.index),
+        &encoded_entry,
+    ));
+    records.extend_from_slice(&encoded_entry);
     Ok(())
 }
 
@@ -211,9 +214,9 @@ mod tests {
     use openraft::{CommittedLeaderId, EntryPayload};
     use std::path::Path;
 
-    fn entry(index: u64, bytes: usize) -> Entry {
+    fn entry(index: u64, payload_len: usize) -> Entry {
         let mut batch = BatchBuilder::new();
-        assert!(batch.push(&vec![index as u8; bytes]));
+        assert!(batch.push(&vec![index as u8; payload_len]));
         let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
         Entry {
             log_id,
@@ -278,7 +281,7 @@ mod tests {
         assert_eq!(
             archive.reader().read(35, 36, 1),
             [entry(35, 10)],
-            "the newer record takes precedence"
+            "the record written after the restart should take precedence"
         );
         assert!(
             archive.covers(35) && !archive.covers(34),
@@ -397,7 +400,7 @@ mod tests {
         assert_eq!(
             segments.bytes(),
             0,
-            "writes are suspended after the failure"
+            "writes should be suspended after the failure"
         );
     }
 }

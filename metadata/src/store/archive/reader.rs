@@ -24,7 +24,7 @@ struct OpenSegment {
     first_index: u64,
     next_index: u64,
     /// First index of the following segment, if one existed when this one was opened.
-    next_segment_start: Option<u64>,
+    next_segment_first_index: Option<u64>,
 }
 
 impl ArchiveReader {
@@ -45,17 +45,17 @@ impl ArchiveReader {
     ) -> Vec<Entry> {
         let (mut entries, mut total_bytes) = (Vec::new(), 0);
         // Stop at the archive's end index, because a later record may be only partly written.
-        for index in start_index..end_index.min(self.archive.end()) {
+        for index in start_index..end_index.min(self.archive.end_index()) {
             if total_bytes >= bytes_max {
                 break;
             }
             match self.read_entry(index) {
-                Ok((entry, length)) => {
+                Ok((entry, encoded_len)) => {
                     entries.push(entry);
-                    total_bytes += length;
+                    total_bytes += encoded_len;
                 }
                 Err(error) => {
-                    tracing::debug!(index, %error, "entry not found in the log archive");
+                    tracing::debug!(index, %error, "failed to read an entry from the Raft log archive");
                     self.open_segment = None;
                     break;
                 }
@@ -66,7 +66,7 @@ impl ArchiveReader {
 
     fn read_entry(&mut self, index: u64) -> io::Result<(Entry, usize)> {
         let is_sequential = self.open_segment.as_ref().is_some_and(|segment| {
-            segment.next_index == index && segment.next_segment_start != Some(index)
+            segment.next_index == index && segment.next_segment_first_index != Some(index)
         });
         if !is_sequential {
             self.open_segment = Some(self.seek_to(index)?);
@@ -78,7 +78,7 @@ impl ArchiveReader {
             // look for the entry in a newer segment.
             Err(error)
                 if error.kind() == ErrorKind::UnexpectedEof
-                    && open_segment.next_segment_start.is_none() =>
+                    && open_segment.next_segment_first_index.is_none() =>
             {
                 let segment = self.seek_to(index)?;
                 let open_segment = self.open_segment.insert(segment);
@@ -94,7 +94,7 @@ impl ArchiveReader {
 
     fn seek_to(&self, index: u64) -> io::Result<OpenSegment> {
         let state = &*self.archive.0;
-        let (first_index, next_segment_start) = state
+        let (first_index, next_segment_first_index) = state
             .segments
             .find(state.group, index)
             .ok_or(ErrorKind::NotFound)?;
@@ -103,7 +103,7 @@ impl ArchiveReader {
             file: BufReader::with_capacity(BUFFER_BYTES, file),
             first_index,
             next_index: first_index,
-            next_segment_start,
+            next_segment_first_index,
         };
         while segment.next_index < index {
             let (length, _) = segment.read_header()?;
@@ -130,13 +130,13 @@ impl OpenSegment {
 
     fn read_record(&mut self, group: u16, index: u64) -> io::Result<(Entry, usize)> {
         let (length, crc) = self.read_header()?;
-        let mut bytes = vec![0; length];
-        self.file.read_exact(&mut bytes)?;
+        let mut encoded_entry = vec![0; length];
+        self.file.read_exact(&mut encoded_entry)?;
         self.next_index += 1;
-        if crc != checksum(&checksum_key(group, index), &bytes) {
+        if crc != checksum(&checksum_key(group, index), &encoded_entry) {
             return Err(ErrorKind::InvalidData.into());
         }
-        let entry: Entry = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+        let entry: Entry = postcard::from_bytes(&encoded_entry).map_err(io::Error::other)?;
         if entry.log_id.index == index {
             Ok((entry, length))
         } else {

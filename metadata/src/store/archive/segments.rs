@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-const DIR: &str = "archive";
-const EXTENSION: &str = ".entries";
+const ARCHIVE_DIR_NAME: &str = "archive";
+const SEGMENT_EXTENSION: &str = ".entries";
 /// The archive is limited to `1 / FREE_SPACE_DIVISOR` of the disk space that would be free without
 /// it.
 const FREE_SPACE_DIVISOR: u64 = 16;
@@ -21,7 +21,7 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 type SegmentId = (u16, u64);
 
 /// The segments of all groups. A reader that has a segment open can keep reading it after it is
-/// evicted. The exception is a segment that was still being written, which is truncated.
+/// evicted. However, a segment that is evicted while it is being written is truncated.
 pub(crate) struct Segments {
     dir: PathBuf,
     bytes_max: AtomicU64,
@@ -34,19 +34,19 @@ struct SegmentInventory {
     bytes: u64,
     /// Log index of each group's first pinned entry.
     first_pinned_indexes: BTreeMap<u16, u64>,
-    last_space_check: Option<Instant>,
+    last_space_check_at: Option<Instant>,
 }
 
 struct Segment {
     bytes: u64,
-    created: SystemTime,
+    created_at: SystemTime,
 }
 
 impl Segments {
     /// Loads the segments in a log store directory. Writes are disabled until
     /// [`Segments::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
-        let (dir, mut inventory) = (log_dir.join(DIR), SegmentInventory::default());
+        let (dir, mut inventory) = (log_dir.join(ARCHIVE_DIR_NAME), SegmentInventory::default());
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             let (Some(id), Ok(metadata)) = (
                 parse_file_name(&entry.file_name().to_string_lossy()),
@@ -60,7 +60,7 @@ impl Segments {
                 id,
                 Segment {
                     bytes: metadata.len(),
-                    created: created_at,
+                    created_at,
                 },
             );
         }
@@ -81,7 +81,7 @@ impl Segments {
                 .into_iter()
                 .for_each(|id| self.remove(&mut inventory, id));
         }
-        self.trim(&mut inventory);
+        self.evict_over_limit(&mut inventory);
     }
 
     pub(super) fn is_enabled(&self) -> bool {
@@ -111,10 +111,10 @@ impl Segments {
             (group_id, first_index),
             Segment {
                 bytes: 0,
-                created: SystemTime::now(),
+                created_at: SystemTime::now(),
             },
         );
-        self.trim(&mut inventory);
+        self.evict_over_limit(&mut inventory);
         Ok(file)
     }
 
@@ -143,10 +143,10 @@ impl Segments {
             None => inventory.first_pinned_indexes.remove(&group_id),
         };
         if inventory
-            .last_space_check
-            .is_none_or(|last_space_check| last_space_check.elapsed() > SPACE_CHECK_INTERVAL)
+            .last_space_check_at
+            .is_none_or(|last_space_check_at| last_space_check_at.elapsed() > SPACE_CHECK_INTERVAL)
         {
-            self.trim(&mut inventory);
+            self.evict_over_limit(&mut inventory);
         }
     }
 
@@ -181,7 +181,7 @@ impl Segments {
 
     pub(super) fn path(&self, (group_id, first_index): SegmentId) -> PathBuf {
         self.dir
-            .join(format!("{group_id}-{first_index}{EXTENSION}"))
+            .join(format!("{group_id}-{first_index}{SEGMENT_EXTENSION}"))
     }
 
     fn remove(&self, inventory: &mut SegmentInventory, id: SegmentId) {
@@ -201,8 +201,8 @@ impl Segments {
 
     /// Evicts segments to enforce the size limit. Pinned segments and segments being written are
     /// evicted only while the archive exceeds twice the limit.
-    fn trim(&self, inventory: &mut SegmentInventory) {
-        inventory.last_space_check = Some(Instant::now());
+    fn evict_over_limit(&self, inventory: &mut SegmentInventory) {
+        inventory.last_space_check_at = Some(Instant::now());
         let free_bytes = rustix::fs::statvfs(&self.dir)
             .map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
         let disk_limit = free_bytes.map_or(u64::MAX, |free_bytes| {
@@ -274,24 +274,24 @@ impl SegmentInventory {
             id.0 == next_id.0 && (include_pinned || !is_pinned)
         });
         candidates
-            .min_by_key(|((_, segment), _)| segment.created)
+            .min_by_key(|((_, segment), _)| segment.created_at)
             .map(|((id, _), _)| *id)
     }
 
-    /// Returns the oldest non-empty segment. Called only when each group has nothing left but the
-    /// segment being written.
+    /// Returns the oldest non-empty segment. Called only when each group's sole remaining segment
+    /// is the one being written.
     fn oldest_open_segment(&self) -> Option<SegmentId> {
         let candidates = self
             .segments
             .iter()
             .filter(|(_, segment)| segment.bytes > 0);
         candidates
-            .min_by_key(|(_, segment)| segment.created)
+            .min_by_key(|(_, segment)| segment.created_at)
             .map(|(id, _)| *id)
     }
 }
 
 fn parse_file_name(name: &str) -> Option<SegmentId> {
-    let (group_id, first_index) = name.strip_suffix(EXTENSION)?.split_once('-')?;
+    let (group_id, first_index) = name.strip_suffix(SEGMENT_EXTENSION)?.split_once('-')?;
     Some((group_id.parse().ok()?, first_index.parse().ok()?))
 }

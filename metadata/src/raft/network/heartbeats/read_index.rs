@@ -6,9 +6,9 @@
 //!
 //! 1. The leader has applied everything that was committed when the read arrived. A leader knows
 //!    the commit index once one of its own entries is committed.
-//! 2. No other replica had become leader by then. To prove this, a majority confirms after the read
-//!    arrived that their persisted votes are for this leader. Another leader would have needed one
-//!    of those votes.
+//! 2. No other replica had become leader by then. To prove this, the leader sends a probe after the
+//!    read arrives, and a majority must confirm that their persisted votes are for this leader.
+//!    Another leader would have needed one of those votes.
 //!
 //! The set of voters comes from openraft's metrics, which may be one iteration of its core loop out
 //! of date. That is safe: the two steps of a membership change are at least one iteration apart, so
@@ -16,7 +16,8 @@
 //! old voters.
 //!
 //! A confirmation does not renew the leader's lease, so a leader with a hung disk is still
-//! replaced. All unusual cases fall back to openraft.
+//! replaced. If leadership cannot be confirmed this way, the read falls back to openraft's own
+//! check.
 
 use super::{GroupLiveness, PeerLinkList, has_majority, has_stable_membership, is_leader};
 use crate::raft::network::encode;
@@ -30,7 +31,7 @@ use tenfour_metadata_client::net::{GROUP_HEARTBEATS_LEVEL, Kind, Link};
 use tenfour_types::{Level, Scaled};
 use tokio::time::timeout;
 
-/// How long a read waits for the usual followers before the others are probed too.
+/// How long to wait for the followers that formed the last majority before probing the others too.
 const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(3);
 
 impl GroupLiveness {
@@ -54,8 +55,8 @@ impl GroupLiveness {
             .peers(&metrics)
             .filter(|_| Level::process_max() >= GROUP_HEARTBEATS_LEVEL);
         let Some(peers) = peers else { return false };
-        let majority_confirms = self.probe_majority(vote, (metrics.id, membership), &peers);
-        let is_confirmed = timeout(self.heartbeat_interval, majority_confirms)
+        let majority_probe = self.probe_majority(vote, (metrics.id, membership), &peers);
+        let is_confirmed = timeout(self.heartbeat_interval, majority_probe)
             .await
             .unwrap_or(false);
         // This replica counts towards the majority, so check that it has not voted for another
@@ -63,15 +64,15 @@ impl GroupLiveness {
         if !is_confirmed || *self.network.vote.lock() != Some(vote) {
             return false;
         }
-        self.applied
+        self.applied_index
             .clone()
             .wait_for(|applied| *applied >= committed_log_id.index)
             .await
             .is_ok()
     }
 
-    /// Returns whether a majority follows `vote`. Probes only the followers that made up the last
-    /// majority, and the others if one of those fails or is late.
+    /// Returns whether a majority follows `vote`. First probes the followers that formed the last
+    /// majority. Probes the others only if one of those fails or is late.
     async fn probe_majority(
         &self,
         vote: Vote,
@@ -79,14 +80,14 @@ impl GroupLiveness {
         peers: &PeerLinkList,
     ) -> bool {
         let last_majority = self.last_read_majority.lock().clone();
-        let (first_peers, mut other_peers): (Vec<_>, Vec<_>) =
+        let (preferred_peers, mut other_peers): (Vec<_>, Vec<_>) =
             peers.iter().partition(|(id, _)| last_majority.contains(id));
         let mut probes = FuturesUnordered::new();
-        for (id, link) in first_peers {
+        for (id, link) in preferred_peers {
             probes.push(self.probe_follower(vote, *id, link));
         }
-        let mut majority = BTreeSet::from([own_id]);
-        while !has_majority(membership, |id| majority.contains(id)) {
+        let mut confirmed_ids = BTreeSet::from([own_id]);
+        while !has_majority(membership, |id| confirmed_ids.contains(id)) {
             let response = if other_peers.is_empty() {
                 probes.next().await
             } else {
@@ -95,7 +96,7 @@ impl GroupLiveness {
             };
             match response {
                 Some(Some(follower)) => {
-                    majority.insert(follower);
+                    confirmed_ids.insert(follower);
                 }
                 None if other_peers.is_empty() => return false,
                 _ => {
@@ -105,7 +106,7 @@ impl GroupLiveness {
                 }
             }
         }
-        *self.last_read_majority.lock() = majority;
+        *self.last_read_majority.lock() = confirmed_ids;
         true
     }
 
