@@ -1,4 +1,4 @@
-//! In-process replicas for tests that inspect their internals.
+//! Starts in-process replicas for tests that need access to a replica's internals.
 
 use crate::server::{MetadataServer, MetadataServerConfig};
 use parking_lot::Mutex;

@@ -1,4 +1,5 @@
-//! Tests of when a replica may bootstrap a cluster, and of when it must not rejoin one.
+//! Tests of the conditions for bootstrapping a cluster, and of rejecting replicas that lost their
+//! stores.
 
 use crate::harness::{CLUSTER, Cluster, ObjectWriter, ROOT, TIMEOUT, free_address};
 use std::path::PathBuf;
@@ -37,7 +38,7 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
         "{error}"
     );
     writer.write("key", 2).await;
-    assert_eq!(writer.read_tag("key").await, Some(2));
+    assert_eq!(writer.read_etag_byte("key").await, Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,9 +94,9 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         [1, 2, 3].map(|id| cluster.bootstrap_markers(id)),
         Instant::now(),
     );
-    let is_complete =
+    let is_marker_complete =
         |marker| std::fs::read_to_string(marker).is_ok_and(|text| text.ends_with('\n'));
-    while !markers.iter().flatten().all(is_complete) {
+    while !markers.iter().flatten().all(is_marker_complete) {
         assert!(
             start_time.elapsed() < TIMEOUT,
             "not all bootstrap markers were written"
@@ -223,15 +224,15 @@ async fn flipped_bit_in_log_is_detected() {
     }
     cluster.stop(2).await;
     let db_path = cluster.dir(2).join("log/db");
-    let mut bytes = std::fs::read(&db_path).unwrap();
-    let offset = bytes
+    let mut db_contents = std::fs::read(&db_path).unwrap();
+    let key_offset = db_contents
         .windows(6)
         .position(|window| window == b"key-20")
         .expect("the log file should contain the entry");
-    bytes[offset + 4] ^= 1;
-    std::fs::write(&db_path, bytes).unwrap();
+    db_contents[key_offset + 4] ^= 1;
+    std::fs::write(&db_path, db_contents).unwrap();
     let error = cluster.start_replica(2).await.unwrap_err();
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
     writer.write("key-20", 99).await;
-    assert_eq!(writer.read_tag("key-20").await, Some(99));
+    assert_eq!(writer.read_etag_byte("key-20").await, Some(99));
 }

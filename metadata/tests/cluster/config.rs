@@ -52,7 +52,7 @@ async fn paged_config_load_is_consistent_under_changes() {
     );
 
     // Documents `a` and `z` are on the first and the last page, and always change together.
-    let write = async |number: u32| {
+    let write_both_documents = async |number: u32| {
         set_documents(
             &metadata,
             &[("a", &number.to_string()), ("z", &number.to_string())],
@@ -60,17 +60,17 @@ async fn paged_config_load_is_consistent_under_changes() {
         .await
         .unwrap()
     };
-    write(0).await;
-    let (last_acknowledged, is_done) = (Cell::new(0), Cell::new(false));
+    write_both_documents(0).await;
+    let (last_acknowledged_number, is_done) = (Cell::new(0), Cell::new(false));
     let writer_loop = async {
         while !is_done.get() {
-            write(last_acknowledged.get() + 1).await;
-            last_acknowledged.set(last_acknowledged.get() + 1);
+            write_both_documents(last_acknowledged_number.get() + 1).await;
+            last_acknowledged_number.set(last_acknowledged_number.get() + 1);
         }
     };
     let loader_loop = async {
-        while last_acknowledged.get() < 10 {
-            let min_expected_number = last_acknowledged.get();
+        while last_acknowledged_number.get() < 10 {
+            let min_expected_number = last_acknowledged_number.get();
             let config = cluster.connect().await.config();
             let documents = &config.identities.documents;
             assert_eq!((documents.len(), &documents["a"]), (27, &documents["z"]));

@@ -45,24 +45,26 @@ fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<
     let generation_dir = list_dir(store_dir)
         .find(|path| path.join("keyspaces").is_dir())
         .unwrap();
-    let keyspaces = list_dir(generation_dir.join("keyspaces"))
+    let keyspace_dirs = list_dir(generation_dir.join("keyspaces"))
         .filter(|path| keyspace.is_none_or(|name| path.ends_with(name)) && !path.ends_with("0"));
     let mut damaged_file_count = 0;
-    for table_path in keyspaces.flat_map(|keyspace| list_dir(keyspace.join("tables"))) {
-        let mut bytes = std::fs::read(&table_path).unwrap();
-        bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
-        std::fs::write(table_path, bytes).unwrap();
+    for table_path in keyspace_dirs.flat_map(|keyspace| list_dir(keyspace.join("tables"))) {
+        let mut file_contents = std::fs::read(&table_path).unwrap();
+        file_contents[60..68]
+            .iter_mut()
+            .for_each(|byte| *byte ^= 0xff);
+        std::fs::write(table_path, file_contents).unwrap();
         damaged_file_count += 1;
     }
     assert!(damaged_file_count > 0);
 }
 
 /// Waits until all replicas hold the same rows, and checks that they kept their ids.
-async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
+async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
     let deadline = Instant::now() + TIMEOUT;
     for group in metadata.index_groups() {
         loop {
-            cluster.supervise().await;
+            cluster.restart_failed_replicas().await;
             // Select the digests by address, because each replica appears a second time under the
             // proxy addresses that its peers use.
             let digests = metadata.digests(group).await;
@@ -103,7 +105,7 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     );
     cluster.start_replica(3).await.unwrap();
     writer.write("key-7", 99).await;
-    wait_until_identical(&mut cluster, &writer.metadata).await;
+    wait_until_replicas_match(&mut cluster, &writer.metadata).await;
     // If no table is readable, the damage is detected at startup.
     cluster.stop(3).await;
     writer
@@ -113,10 +115,10 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
         .for_each(|group| corrupt_table_files(&cluster.dir(3), group, None));
     writer.write("key-8", 98).await;
     cluster.start_replica(3).await.unwrap();
-    wait_until_identical(&mut cluster, &writer.metadata).await;
+    wait_until_replicas_match(&mut cluster, &writer.metadata).await;
     cluster.stop(1).await;
-    for (key, tag) in [("key-7", 99), ("key-8", 98), ("key-9", 9)] {
-        assert_eq!(writer.read_tag(key).await, Some(tag));
+    for (key, etag_byte) in [("key-7", 99), ("key-8", 98), ("key-9", 9)] {
+        assert_eq!(writer.read_etag_byte(key).await, Some(etag_byte));
     }
 }
 
@@ -143,15 +145,15 @@ async fn leader_with_damaged_table_steps_down() {
         }
         cluster.start_replica(leader).await.unwrap();
     }
-    let mut read_future = std::pin::pin!(writer.read_tag("key-7"));
-    let tag = loop {
+    let mut read_future = std::pin::pin!(writer.read_etag_byte("key-7"));
+    let etag_byte = loop {
         tokio::select! {
-            tag = &mut read_future => break tag,
-            () = tokio::time::sleep(Duration::from_millis(50)) => cluster.supervise().await,
+            etag_byte = &mut read_future => break etag_byte,
+            () = tokio::time::sleep(Duration::from_millis(50)) => cluster.restart_failed_replicas().await,
         }
     };
-    assert_eq!(tag, Some(7));
-    wait_until_identical(&mut cluster, &writer.metadata).await;
+    assert_eq!(etag_byte, Some(7));
+    wait_until_replicas_match(&mut cluster, &writer.metadata).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,8 +196,11 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     // With replica 2 stopped, a majority requires replica 1.
     cluster.stop(2).await;
     for number in 0..60u8 {
-        let tag = if number == 7 { 99 } else { number };
-        assert_eq!(writer.read_tag(&format!("key-{number}")).await, Some(tag));
+        let etag_byte = if number == 7 { 99 } else { number };
+        assert_eq!(
+            writer.read_etag_byte(&format!("key-{number}")).await,
+            Some(etag_byte)
+        );
     }
     cluster.stop_all().await;
 }

@@ -25,7 +25,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         Arc::<[AtomicU64; 4]>::default(),
         Arc::new(AtomicU64::new(0)),
     );
-    let tasks: Vec<_> = (0..4u8)
+    let writer_tasks: Vec<_> = (0..4u8)
         .map(|task_index| {
             let (writer, should_stop, write_counts) = (
                 Arc::clone(&writer),
@@ -81,8 +81,8 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let elapsed_ms = max_latency_ms.load(Ordering::Relaxed);
-        fast_failover_count = if elapsed_ms < 3000 {
+        let slowest_write_ms = max_latency_ms.load(Ordering::Relaxed);
+        fast_failover_count = if slowest_write_ms < 3000 {
             fast_failover_count + 1
         } else {
             0
@@ -92,12 +92,13 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         }
         assert!(
             attempt < 20,
-            "failover is repeatedly slow: a write took {elapsed_ms} ms"
+            "no two consecutive failovers were fast enough; in the last one, a write took \
+             {slowest_write_ms} ms"
         );
         cluster.start_replica(stopped_leader).await.unwrap();
     }
     should_stop.store(true, Ordering::Relaxed);
-    for (task_index, result) in futures::future::join_all(tasks)
+    for (task_index, result) in futures::future::join_all(writer_tasks)
         .await
         .into_iter()
         .enumerate()
@@ -105,7 +106,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         result.unwrap();
         let last_etag_byte = write_counts[task_index].load(Ordering::Relaxed) - 1;
         assert_eq!(
-            writer.read_tag(&format!("{task_index}/0")).await,
+            writer.read_etag_byte(&format!("{task_index}/0")).await,
             Some(last_etag_byte as u8)
         );
     }
@@ -117,7 +118,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             .unwrap(),
         Ok(IndexDone::Done)
     );
-    assert_eq!(writer.read_tag("twice").await, Some(2));
+    assert_eq!(writer.read_etag_byte("twice").await, Some(2));
     assert_eq!(
         fetch_status(&writer.metadata).await.tolerated_failures(),
         Some(0)
@@ -185,7 +186,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         bucket: writer.bucket.clone(),
     };
     majority_writer.write(key, 2).await;
-    assert_eq!(majority_writer.read_tag(key).await, Some(2));
+    assert_eq!(majority_writer.read_etag_byte(key).await, Some(2));
     let query = IndexQuery::IsEmpty {
         bucket: writer.bucket.id,
     };
@@ -221,7 +222,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
             .unwrap(),
         Ok(IndexDone::Done)
     );
-    assert_eq!(majority_writer.read_tag(key).await, Some(66));
+    assert_eq!(majority_writer.read_etag_byte(key).await, Some(66));
     ticket.mark_decided();
 }
 
@@ -255,28 +256,28 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = fetch_status(&writer.metadata).await;
-        let views = status.replicas.iter().flat_map(|(_, replica)| {
+        let group_statuses = status.replicas.iter().flat_map(|(_, replica)| {
             replica
                 .groups
                 .iter()
                 .filter(|view| view.group == group)
                 .map(|view| (replica.replica, view))
         });
-        let (old_leader_views, other_views): (Vec<_>, Vec<_>) =
-            views.partition(|(id, _)| *id == old_leader);
-        let old_last_index = old_leader_views
+        let (old_leader_statuses, other_statuses): (Vec<_>, Vec<_>) =
+            group_statuses.partition(|(id, _)| *id == old_leader);
+        let old_leader_last_index = old_leader_statuses
             .first()
             .map_or(u64::MAX, |(_, view)| view.last_log_index);
-        if other_views.len() == 2
-            && other_views
+        if other_statuses.len() == 2
+            && other_statuses
                 .iter()
-                .all(|(_, view)| view.purged_index > old_last_index)
+                .all(|(_, view)| view.purged_index > old_leader_last_index)
         {
             break;
         }
         assert!(
             Instant::now() < deadline,
-            "the log is not purged: {status:?}"
+            "timed out waiting for the log to be purged: {status:?}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -303,14 +304,14 @@ async fn returning_replica_catches_up_from_log_archive() {
     cluster.log_archive_bytes = 1 << 30;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let key = |number: u32| number.to_string();
+    let key_for = |number: u32| number.to_string();
     for number in 0..30 {
-        writer.write(&key(number), 1).await;
+        writer.write(&key_for(number), 1).await;
     }
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(3).await;
     for number in 0..90 {
-        writer.write(&key(number), 2).await;
+        writer.write(&key_for(number), 2).await;
     }
     // Purge the logs beyond replica 3's position, so that it can catch up only from the archive.
     let last_log_indexes = |status: &MetadataStatus| -> Vec<u64> {
@@ -336,7 +337,7 @@ async fn returning_replica_catches_up_from_log_archive() {
         }
         assert!(
             Instant::now() < deadline,
-            "the log is not purged: {status:?}"
+            "timed out waiting for the log to be purged: {status:?}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -352,8 +353,8 @@ async fn returning_replica_catches_up_from_log_archive() {
     // also become the leader.
     cluster.stop(1).await;
     for number in 0..90 {
-        assert_eq!(writer.read_tag(&key(number)).await, Some(2));
-        writer.write(&key(number), 3).await;
+        assert_eq!(writer.read_etag_byte(&key_for(number)).await, Some(2));
+        writer.write(&key_for(number), 3).await;
     }
 }
 
@@ -376,13 +377,15 @@ async fn data_survives_full_restart() {
     assert_eq!(restarted_writer.metadata.config(), config);
     for number in 0..100u8 {
         assert_eq!(
-            restarted_writer.read_tag(&format!("key-{number}")).await,
+            restarted_writer
+                .read_etag_byte(&format!("key-{number}"))
+                .await,
             Some(number)
         );
     }
     // The client and lease from before the restart still work.
     writer.write("key-0", 200).await;
-    assert_eq!(restarted_writer.read_tag("key-0").await, Some(200));
+    assert_eq!(restarted_writer.read_etag_byte("key-0").await, Some(200));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -397,5 +400,5 @@ async fn removing_log_directory_is_fatal() {
         .unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");
     writer.write("key", 3).await;
-    assert_eq!(writer.read_tag("key").await, Some(3));
+    assert_eq!(writer.read_etag_byte("key").await, Some(3));
 }

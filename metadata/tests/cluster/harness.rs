@@ -31,7 +31,7 @@ pub fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([7; 32])
 }
 
-/// Long enough for a busy machine. Only a failing test waits this long.
+/// Timeout for all waits. It allows for a busy machine, and only a failing test reaches it.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
@@ -41,8 +41,13 @@ static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 /// Returns an address that no other test will take, even while nothing listens on it. The loopback
 /// IP is unique to this process, and the port has not been returned before.
 pub fn free_address() -> SocketAddr {
-    let [.., high, middle, low] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
+    let [.., pid_high_byte, pid_middle_byte, pid_low_byte] = std::process::id().to_be_bytes();
+    let host = Ipv4Addr::new(
+        127,
+        1 + pid_high_byte % 250,
+        pid_middle_byte,
+        pid_low_byte.max(1),
+    );
     loop {
         let address = std::net::TcpListener::bind((host, 0))
             .unwrap()
@@ -86,7 +91,7 @@ impl Cluster {
             (1..=replica_count).map(|id| (id, free_address())).collect();
         let (mut proxies, snapshot_gate) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
         for from_id in 1..=replica_count {
-            for to_id in (1..=replica_count).filter(|to| *to != from_id) {
+            for to_id in (1..=replica_count).filter(|to_id| *to_id != from_id) {
                 proxies.insert(
                     (from_id, to_id),
                     Proxy::start(addresses[&to_id], Arc::clone(&snapshot_gate)).await,
@@ -190,7 +195,7 @@ impl Cluster {
 
     /// Restarts replicas that have reported a fatal error, as a supervisor would. Tests call this
     /// in their polling loops.
-    pub async fn supervise(&mut self) {
+    pub async fn restart_failed_replicas(&mut self) {
         let has_failed =
             |server: &MetadataServer| server.wait_for_fatal_error().now_or_never().is_some();
         let failed_ids: Vec<u64> = self
@@ -276,7 +281,7 @@ impl Cluster {
         loop {
             match Metadata::connect(self.client_config()).await {
                 Ok(metadata) if !metadata.index_groups().is_empty() => return metadata,
-                result => assert!(Instant::now() < deadline, "{:?}", result.err()),
+                connect_result => assert!(Instant::now() < deadline, "{:?}", connect_result.err()),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -413,7 +418,7 @@ impl ObjectWriter {
         read(&self.metadata, &self.bucket, key).await
     }
 
-    pub async fn read_tag(&self, key: &str) -> Option<u8> {
+    pub async fn read_etag_byte(&self, key: &str) -> Option<u8> {
         self.read(key).await.map(|view| view.manifest.etag.md5[0])
     }
 }
@@ -432,7 +437,8 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
     }
 }
 
-/// Counts snapshot transfers between replicas as they start, and admits them in that order.
+/// Lets a test hold back snapshot transfers between replicas. Transfers are numbered as they start,
+/// and each waits until `allowed_count` reaches its number.
 pub struct SnapshotGate {
     pub started_count: watch::Sender<u64>,
     /// Number of transfers allowed to proceed.
@@ -466,7 +472,7 @@ impl SnapshotGate {
     }
 }
 
-/// One direction of a link.
+/// Rate limit and byte counter for one direction of a proxied link.
 #[derive(Default)]
 struct Link {
     /// Rate limit; 0 means unlimited.
@@ -476,11 +482,15 @@ struct Link {
 }
 
 impl Link {
-    async fn transmit(&self, bytes: usize) {
-        self.bytes_sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        if let rate @ 1.. = self.bytes_per_second.load(Ordering::Relaxed) {
+    async fn transmit(&self, byte_count: usize) {
+        self.bytes_sent
+            .fetch_add(byte_count as u64, Ordering::Relaxed);
+        if let bytes_per_second @ 1.. = self.bytes_per_second.load(Ordering::Relaxed) {
             let _guard = self.transmit_lock.lock().await;
-            tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
+            tokio::time::sleep(Duration::from_secs_f64(
+                byte_count as f64 / bytes_per_second as f64,
+            ))
+            .await;
         }
     }
 }
@@ -501,7 +511,7 @@ impl Proxy {
         let shared_partition_flag = Arc::new(watch::Sender::new(false));
         let shared_reset_signal = Arc::new(Notify::new());
         let link = Arc::<Link>::default();
-        let (partition_flag, reset_signal, outbound) = (
+        let (partition_flag, reset_signal, outbound_link) = (
             Arc::clone(&shared_partition_flag),
             Arc::clone(&shared_reset_signal),
             Arc::clone(&link),
@@ -513,7 +523,7 @@ impl Proxy {
                     Arc::clone(&reset_signal),
                     Arc::clone(&snapshot_gate),
                 );
-                let (outbound, inbound) = (Arc::clone(&outbound), Link::default());
+                let (outbound_link, inbound_link) = (Arc::clone(&outbound_link), Link::default());
                 tokio::spawn(async move {
                     let Ok(upstream) = TcpStream::connect(upstream_address).await else {
                         return;
@@ -521,8 +531,8 @@ impl Proxy {
                     let ((client_reader, client_writer), (upstream_reader, upstream_writer)) =
                         (client.into_split(), upstream.into_split());
                     tokio::select! {
-                        () = forward(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &outbound) => {}
-                        () = forward(upstream_reader, client_writer, partition_flag, &snapshot_gate, &inbound) => {}
+                        () = forward(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &outbound_link) => {}
+                        () = forward(upstream_reader, client_writer, partition_flag, &snapshot_gate, &inbound_link) => {}
                         () = reset_signal.notified() => {}
                     }
                 });
@@ -545,10 +555,10 @@ async fn forward(
     link: &Link,
 ) {
     let mut buffer = vec![0; 64 << 10];
-    while let Ok(read_bytes @ 1..) = reader.read(&mut buffer).await {
-        snapshot_gate.wait_for_turn(&buffer[..read_bytes]).await;
+    while let Ok(read_len @ 1..) = reader.read(&mut buffer).await {
+        snapshot_gate.wait_for_turn(&buffer[..read_len]).await;
         // Send small packets, so that the connections on a slow link share it fairly.
-        for packet in buffer[..read_bytes].chunks(8 << 10) {
+        for packet in buffer[..read_len].chunks(8 << 10) {
             link.transmit(packet.len()).await;
             if partition_flag
                 .wait_for(|is_partitioned| !is_partitioned)

@@ -59,23 +59,25 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
     );
     loop {
         let status = fetch_status(metadata).await;
-        let hosts = status
+        let hosting_replicas = status
             .replicas
             .iter()
             .filter(|(_, replica)| replica.groups.iter().any(|view| view.group == group));
-        let hosts: BTreeSet<u64> = hosts.map(|(_, replica)| replica.replica).collect();
+        let hosting_replicas: BTreeSet<u64> = hosting_replicas
+            .map(|(_, replica)| replica.replica)
+            .collect();
         let voters = status
             .group(group)
             .map(|view| view.voters.clone())
             .unwrap_or_default();
-        if hosts == expected_replicas
+        if hosting_replicas == expected_replicas
             && BTreeSet::from_iter(voters.iter().copied()) == expected_replicas
         {
             return;
         }
         assert!(
             start_time.elapsed() < TIMEOUT,
-            "metadata group {group} is still hosted on {hosts:?}, with voters {voters:?}"
+            "metadata group {group} is still hosted on {hosting_replicas:?}, with voters {voters:?}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -85,7 +87,7 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
 async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
-    let load = WriteLoad::start(&writer);
+    let write_load = WriteLoad::start(&writer);
     // Move the group off its current leader.
     let leader = wait_for_leader(&metadata, group).await;
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -111,11 +113,14 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
     assert!(!group_dir.exists());
     wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
 
-    let repeated_move = metadata
+    let repeated_move_reply = metadata
         .cluster_command(move_command(group, leader, 4))
         .await
         .unwrap();
-    assert_eq!(repeated_move, Err(ClusterRejection::CannotMove(group)));
+    assert_eq!(
+        repeated_move_reply,
+        Err(ClusterRejection::CannotMove(group))
+    );
     metadata
         .cluster_command(move_command(group, followers[0], leader))
         .await
@@ -123,10 +128,10 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[followers[1], leader, 4]).await;
-    // Check that the replica that got the group back is a voter again: once this follower is
-    // stopped, a majority requires it.
+    // Check that the former leader is a voter again: with `followers[1]` stopped, the group has no
+    // majority without the former leader.
     cluster.stop(followers[1]).await;
-    let written_keys = load.stop().await;
+    let written_keys = write_load.stop().await;
     assert_eq!(list_keys(&writer).await, written_keys);
     fourth_replica.shutdown().await;
     cluster.stop_all().await;
@@ -136,7 +141,7 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
 async fn move_resumes_after_replica_restarts() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(1));
-    let load = WriteLoad::start(&writer);
+    let write_load = WriteLoad::start(&writer);
     metadata
         .cluster_command(move_command(group, 1, 4))
         .await
@@ -145,17 +150,17 @@ async fn move_resumes_after_replica_restarts() {
     for restart_number in 0..4 {
         // Alternately restart the leader of group 0, which drives the move, and the group's own
         // leader.
-        let id = wait_for_leader(&metadata, MetaGroupId(restart_number % 2)).await;
-        if cluster.servers.contains_key(&id) {
-            cluster.stop(id).await;
-            cluster.start_replica(id).await.unwrap();
+        let leader_id = wait_for_leader(&metadata, MetaGroupId(restart_number % 2)).await;
+        if cluster.servers.contains_key(&leader_id) {
+            cluster.stop(leader_id).await;
+            cluster.start_replica(leader_id).await.unwrap();
         }
     }
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
-    // A moved group is split on the replicas that now host it. Automatic moves then even out the
-    // load.
+    // A moved group is split on the replicas that now host it. Automatic moves then balance the
+    // groups across the replicas.
     let child_group = start_split(&metadata, group).await;
     wait_for_split(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child_group, &[2, 3, 4]).await;
@@ -181,7 +186,7 @@ async fn move_resumes_after_replica_restarts() {
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let written_keys = load.stop().await;
+    let written_keys = write_load.stop().await;
     assert_eq!(list_keys(&writer).await, written_keys);
     fourth_replica.shutdown().await;
     cluster.stop_all().await;
@@ -208,8 +213,8 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // Replica 2 has a copy of the new group's tables. Stop it before the split takes effect, and
-    // keep it down until the new group has moved off it.
+    // Replica 2 has a copy of the new group's tables. Stop replica 2 before the split takes effect,
+    // and keep it down until the new group has moved to another replica.
     cluster.stop(2).await;
     cluster.start_replica(3).await.unwrap();
     // Connecting waits until a majority is available.
@@ -235,7 +240,7 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     writer.write("after", 1).await;
-    assert_eq!(writer.read_tag("after").await, Some(1));
+    assert_eq!(writer.read_etag_byte("after").await, Some(1));
     fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }
@@ -268,7 +273,7 @@ async fn move_to_dead_replica_can_be_cancelled() {
         .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[1, 2, 3]).await;
-    assert_eq!(writer.read_tag("meanwhile").await, Some(1));
+    assert_eq!(writer.read_etag_byte("meanwhile").await, Some(1));
     cluster.stop_all().await;
 }
 

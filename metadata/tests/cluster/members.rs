@@ -24,12 +24,12 @@ async fn lagging_replica_catches_up_by_snapshot() {
     cluster.stop(1).await;
     for number in 0..60u8 {
         assert_eq!(
-            writer.read_tag(&format!("key-{number}")).await,
+            writer.read_etag_byte(&format!("key-{number}")).await,
             Some(number)
         );
     }
     writer.write("after", 1).await;
-    assert_eq!(writer.read_tag("after").await, Some(1));
+    assert_eq!(writer.read_etag_byte("after").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,12 +109,12 @@ async fn lost_replica_is_replaced() {
     };
     for number in 0..40u8 {
         assert_eq!(
-            new_writer.read_tag(&format!("key-{number}")).await,
+            new_writer.read_etag_byte(&format!("key-{number}")).await,
             Some(number)
         );
     }
     new_writer.write("after", 1).await;
-    assert_eq!(new_writer.read_tag("after").await, Some(1));
+    assert_eq!(new_writer.read_etag_byte("after").await, Some(1));
     fourth_replica.shutdown().await;
 }
 
@@ -149,9 +149,9 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop(2).await;
-    let mut bytes = std::fs::read(&db_path).unwrap();
-    bytes[find_entry_offset().unwrap() + 4] ^= 1;
-    std::fs::write(&db_path, bytes).unwrap();
+    let mut db_contents = std::fs::read(&db_path).unwrap();
+    db_contents[find_entry_offset().unwrap() + 4] ^= 1;
+    std::fs::write(&db_path, db_contents).unwrap();
     cluster.start_replica(2).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
     assert!(
@@ -164,15 +164,15 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
     cluster.stop(1).await;
-    assert_eq!(writer.read_tag("the newest").await, Some(7));
+    assert_eq!(writer.read_etag_byte("the newest").await, Some(7));
     for number in 0..40u8 {
         assert_eq!(
-            writer.read_tag(&format!("key-{number}")).await,
+            writer.read_etag_byte(&format!("key-{number}")).await,
             Some(number)
         );
     }
     writer.write("after", 1).await;
-    assert_eq!(writer.read_tag("after").await, Some(1));
+    assert_eq!(writer.read_etag_byte("after").await, Some(1));
 
     // The replica keeps its new id even without `replace_lost`. But if the configuration assigns
     // that id to another replica, the directory is rejected.
@@ -207,7 +207,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     cluster.start_replica(1).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
-    assert_eq!(writer.read_tag("after").await, Some(1));
+    assert_eq!(writer.read_etag_byte("after").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -223,7 +223,7 @@ async fn two_replicas_with_lost_stores_both_rejoin() {
     }
     cluster.start_together(&[4, 5], false).await;
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 3, 6, 7]).await;
-    assert_eq!(writer.read_tag("key").await, Some(1));
+    assert_eq!(writer.read_etag_byte("key").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -261,14 +261,14 @@ async fn client_survives_migration_of_all_replicas() {
             .await
             .unwrap();
         writer.write(&format!("moved-{old_id}"), 1).await;
-        // Make a configuration change. A client that sees it has also learned the earlier
-        // membership change.
+        // Make a configuration change. Once the client sees this change, it also knows of the
+        // earlier membership change.
         let access_key = format!("user-{old_id}");
         let user = User {
             access_key: access_key.clone(),
             ..cluster.config(1).root_user.unwrap()
         };
-        let put_user = ClusterCommand::PutUser {
+        let put_user_command = ClusterCommand::PutUser {
             user: User {
                 root: false,
                 ..user
@@ -276,7 +276,7 @@ async fn client_survives_migration_of_all_replicas() {
         };
         writer
             .metadata
-            .cluster_command(put_user)
+            .cluster_command(put_user_command)
             .await
             .unwrap()
             .unwrap();
@@ -291,12 +291,12 @@ async fn client_survives_migration_of_all_replicas() {
         cluster.stop(old_id).await;
         writer.write(&format!("stopped-{old_id}"), 1).await;
     }
-    // No replica is left at the client's initial addresses. The client must also survive losing one
-    // of the replicas that it discovered.
+    // All replicas at the client's initial addresses have been removed. The client must also
+    // survive losing one of the replicas that it discovered.
     new_replicas.remove(0).shutdown().await;
     writer.write("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
-        assert_eq!(writer.read_tag(key).await, Some(1), "{key}");
+        assert_eq!(writer.read_etag_byte(key).await, Some(1), "{key}");
     }
 }
 
@@ -457,11 +457,11 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
 async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let log_positions = async || {
         let status = fetch_status(metadata).await;
-        let groups = metadata
+        let group_statuses = metadata
             .index_groups()
             .into_iter()
             .map(|group| status.group(group).cloned().unwrap());
-        groups
+        group_statuses
             .map(|view| (view.term, view.last_log_index))
             .collect::<Vec<_>>()
     };
@@ -480,7 +480,7 @@ async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: Sock
 pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters: &[u64]) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        cluster.supervise().await;
+        cluster.restart_failed_replicas().await;
         let status = fetch_status(metadata).await;
         let groups = metadata.index_groups().into_iter().chain([MetaGroupId(0)]);
         let has_exact_voters =
@@ -515,7 +515,10 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
         {
             return;
         }
-        assert!(Instant::now() < deadline, "the logs are not purged");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for the logs to be purged"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -530,21 +533,21 @@ async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status:
     loop {
         let status = fetch_status(metadata).await;
         let is_purged_past = |group: MetaGroupId| {
-            let last_index = earlier_status.group(group).unwrap().last_log_index;
-            let mut views = status.replicas.iter().flat_map(|(_, replica)| {
+            let earlier_last_index = earlier_status.group(group).unwrap().last_log_index;
+            let mut follower_statuses = status.replicas.iter().flat_map(|(_, replica)| {
                 let is_follower = |view: &&GroupStatus| {
                     view.group == group && view.leader != Some(replica.replica)
                 };
                 replica.groups.iter().filter(is_follower)
             });
-            views.any(|view| view.purged_index > last_index)
+            follower_statuses.any(|view| view.purged_index > earlier_last_index)
         };
         if metadata.index_groups().into_iter().all(is_purged_past) {
             return;
         }
         assert!(
             Instant::now() < deadline,
-            "the logs are not purged: {status:?}"
+            "timed out waiting for the logs to be purged: {status:?}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -578,11 +581,11 @@ fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
             .any(|(_, replica)| Some(replica.replica) == leader)
     };
     let is_caught_up = |group_status: &GroupStatus| {
-        let leader_view = status
+        let leader_status = status
             .group(group_status.group)
             .filter(|view| is_reachable(view.leader));
-        leader_view
-            .is_some_and(|leader_view| leader_view.applied_index <= group_status.applied_index)
+        leader_status
+            .is_some_and(|leader_status| leader_status.applied_index <= group_status.applied_index)
     };
     replica.is_some_and(|(_, replica)| replica.groups.iter().all(is_caught_up))
 }

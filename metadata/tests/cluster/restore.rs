@@ -23,7 +23,7 @@ use tenfour_types::{
 };
 
 /// Takes a full backup, and returns its catalogue and snapshots.
-async fn back_up(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
+async fn take_full_backup(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
     collect_exports(metadata.export_all().await.unwrap(), 4).await
 }
 
@@ -144,31 +144,32 @@ async fn read_version(writer: &ObjectWriter, key: &str, version: VersionId) -> (
 async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let locked_writer = ObjectWriter::new(writer.metadata.clone()).await;
+    let object_lock_writer = ObjectWriter::new(writer.metadata.clone()).await;
     for change in [
         BucketChange::Versioning(Versioning::Enabled),
         BucketChange::ObjectLock(ObjectLock::default()),
     ] {
         let command = ClusterCommand::ChangeBucket {
-            bucket: locked_writer.bucket.id,
+            bucket: object_lock_writer.bucket.id,
             change,
         };
-        locked_writer
+        object_lock_writer
             .metadata
             .cluster_command(command)
             .await
             .unwrap()
             .unwrap();
     }
-    locked_writer.metadata.refresh_config().await.unwrap();
+    object_lock_writer.metadata.refresh_config().await.unwrap();
     let retained_versions = [
-        put_retained_version(&locked_writer, "kept", 1).await,
-        put_retained_version(&locked_writer, "kept", 2).await,
+        put_retained_version(&object_lock_writer, "kept", 1).await,
+        put_retained_version(&object_lock_writer, "kept", 2).await,
     ];
     for key_number in 0..40u8 {
         writer.write(&format!("key-{key_number}"), key_number).await;
     }
-    // Create buckets while the snapshot is taken, so that fences are in flight between the groups.
+    // Create buckets while the snapshot is taken, so that configuration changes (fences) are still
+    // propagating from group 0 to the other groups.
     let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
     let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
@@ -188,12 +189,12 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             }
         }
     });
-    let (catalogue, snapshots) = back_up(&writer.metadata).await;
+    let (catalogue, snapshots) = take_full_backup(&writer.metadata).await;
     stop_tx.send_replace(true);
     bucket_creator.await.unwrap();
     writer.write("key-1", 99).await;
     writer.write("late", 1).await;
-    let late_lease = writer.metadata.acquire_lease("late").await.unwrap().id();
+    let post_backup_lease_id = writer.metadata.acquire_lease("late").await.unwrap().id();
     cluster.stop_all().await;
 
     let locations: BTreeMap<u64, ReplicaLocation> = (1..=3)
@@ -209,18 +210,18 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         .collect();
     let original_locations = locations.clone();
     let used_ids = UsedIds {
-        lease: late_lease,
+        lease: post_backup_lease_id,
         backup: 6,
         disks: Vec::new(),
     };
-    let run_restore = move |is_truncated: bool| {
+    let run_restore = move |truncate_snapshot: bool| {
         let (locations, catalogue) = (locations.clone(), catalogue.clone());
         let (snapshots, used_ids) = (snapshots.clone(), used_ids.clone());
         tokio::task::spawn_blocking(move || {
-            assert!(is_truncated || find_interrupted(&locations).unwrap().is_none());
+            assert!(truncate_snapshot || find_interrupted(&locations).unwrap().is_none());
             let mut open_snapshot = |_: u64, group_snapshot: &GroupSnapshot| {
                 let mut snapshot = snapshots[usize::from(group_snapshot.group.0)].clone();
-                if is_truncated && group_snapshot.group.0 == 2 {
+                if truncate_snapshot && group_snapshot.group.0 == 2 {
                     snapshot.truncate(snapshot.len() / 2);
                 }
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
@@ -274,31 +275,32 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     }
     assert!(read(&metadata, &writer.bucket, "late").await.is_none());
     // Versions, settings and object locks are restored.
-    let locked_writer = ObjectWriter {
+    let object_lock_writer = ObjectWriter {
         metadata: metadata.clone(),
         lease: metadata.acquire_lease("vault").await.unwrap(),
-        ..locked_writer
+        ..object_lock_writer
     };
     let settings = metadata
         .refresh_config()
         .await
         .unwrap()
-        .bucket_settings(locked_writer.bucket.id);
+        .bucket_settings(object_lock_writer.bucket.id);
     assert_eq!(
         (settings.versioning, settings.object_lock.is_some()),
         (Versioning::Enabled, true)
     );
     for (version, etag_byte) in retained_versions.into_iter().zip(1..) {
-        let (actual_etag_byte, attributes) = read_version(&locked_writer, "kept", version).await;
+        let (actual_etag_byte, attributes) =
+            read_version(&object_lock_writer, "kept", version).await;
         assert_eq!(
             (actual_etag_byte, attributes.id, attributes.retention),
             (etag_byte, version, Some(PERMANENT_RETENTION))
         );
-        let ticket = locked_writer.lease.allocate_command();
+        let ticket = object_lock_writer.lease.allocate_command();
         let mut delete_envelope =
-            locked_writer.put_command(ticket.id(), "kept", 9, Precondition::None);
+            object_lock_writer.put_command(ticket.id(), "kept", 9, Precondition::None);
         delete_envelope.command = IndexCommand::DeleteVersion {
-            bucket: locked_writer.bucket.id,
+            bucket: object_lock_writer.bucket.id,
             key: ObjectKey::new("kept").unwrap(),
             version: Some(VersionRef::Id(version)),
             conditions: DeleteConditions::default(),
@@ -310,14 +312,14 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             bypass_governance: true,
         };
         let reply = metadata
-            .commit(locked_writer.group("kept"), delete_envelope)
+            .commit(object_lock_writer.group("kept"), delete_envelope)
             .await
             .unwrap();
         assert_eq!(reply, Err(IndexRejection::Locked));
         ticket.mark_decided();
     }
-    // A lease from before the restore is rejected once the group has applied the fence that ends
-    // it. New leases get ids that were never used.
+    // The restore ends all earlier leases. A group rejects such a lease once it has applied the
+    // corresponding fence. New leases get ids that were never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old_lease_put = writer.put_command(
@@ -336,9 +338,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         }
     }
     let writer = ObjectWriter::new(metadata.clone()).await;
-    assert!(writer.lease.id() > late_lease && late_lease > LeaseId(0));
+    assert!(writer.lease.id() > post_backup_lease_id && post_backup_lease_id > LeaseId(0));
     writer.write("after", 3).await;
-    assert_eq!(writer.read_tag("after").await, Some(3));
+    assert_eq!(writer.read_etag_byte("after").await, Some(3));
     assert_eq!(
         metadata
             .cluster_command(ClusterCommand::StartBackup {
@@ -347,12 +349,12 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             .await
             .unwrap(),
         Ok(ClusterSuccess::Backup(7)),
-        "backup numbers are never reused"
+        "a backup number from before the restore must not be reused"
     );
     // The restored replicas work without further setup.
     cluster.stop(2).await;
     writer.write("after", 4).await;
-    assert_eq!(writer.read_tag("after").await, Some(4));
+    assert_eq!(writer.read_etag_byte("after").await, Some(4));
     cluster.stop_all().await;
 }
 
@@ -396,14 +398,14 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             .await
             .unwrap()
             .expect("some replica should have a complete change log");
-        let (catalogue, increments) = collect_exports(exports, backup_number).await;
+        let (catalogue, incremental_snapshots) = collect_exports(exports, backup_number).await;
         let total_bytes =
             |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
         assert!(
-            total_bytes(&increments) < total_bytes(&stored_snapshots[&1]),
+            total_bytes(&incremental_snapshots) < total_bytes(&stored_snapshots[&1]),
             "an incremental backup should be smaller than the full one"
         );
-        stored_snapshots.insert(backup_number, increments);
+        stored_snapshots.insert(backup_number, incremental_snapshots);
         let parent_number = previous_backup.catalogue.number;
         backups.push(Backup {
             catalogue,
@@ -427,7 +429,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
     );
     cluster.stop_all().await;
 
-    for restored_number in [4, 3] {
+    for restored_backup_number in [4, 3] {
         let mut locations = BTreeMap::new();
         for id in 1..=3 {
             let dir = cluster.dir(id);
@@ -440,7 +442,9 @@ async fn incremental_chain_restores_any_point_across_failovers() {
                 },
             );
         }
-        let chain = Chains::new(&backups).chain_to(restored_number).unwrap();
+        let chain = Chains::new(&backups)
+            .chain_to(restored_backup_number)
+            .unwrap();
         let stored_snapshots = stored_snapshots.clone();
         let restore_task = tokio::task::spawn_blocking(move || {
             let mut open_snapshot = |backup_number: u64, group_snapshot: &GroupSnapshot| {
@@ -472,23 +476,23 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         };
         for key_number in 0..40u8 {
             let expected_etag_byte = if key_number < 10 {
-                restored_number as u8 * 50 + key_number
+                restored_backup_number as u8 * 50 + key_number
             } else {
                 key_number
             };
             assert_eq!(
                 read_etag_byte(format!("key-{key_number}")).await,
                 Some(expected_etag_byte),
-                "key {key_number} after restoring backup {restored_number}"
+                "key {key_number} after restoring backup {restored_backup_number}"
             );
         }
         assert_eq!(
             read_etag_byte("meanwhile".to_owned()).await,
-            Some(restored_number as u8)
+            Some(restored_backup_number as u8)
         );
         assert_eq!(
             read_etag_byte("new-4".to_owned()).await.is_some(),
-            restored_number == 4
+            restored_backup_number == 4
         );
         // A restore ends the backup series, so that no incremental backup builds on the lost state.
         let series = match metadata
@@ -501,10 +505,10 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         };
         assert_eq!(
             (series.full.series, series.backups.newest().unwrap().number),
-            (0, restored_number)
+            (0, restored_backup_number)
         );
         assert!(
-            (1..=restored_number).all(|backup_number| !series.is_obsolete(backup_number)),
+            (1..=restored_backup_number).all(|backup_number| !series.is_obsolete(backup_number)),
             "{series:?}"
         );
         cluster.stop_all().await;
@@ -524,22 +528,22 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
     for id in [1, 2] {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
-    let address = |id: u64| -> HostPort { cluster.addresses[&id].into() };
+    let address_of = |id: u64| -> HostPort { cluster.addresses[&id].into() };
     let locations = BTreeMap::from([(
         3,
         ReplicaLocation {
-            address: address(3),
+            address: address_of(3),
             dir: cluster.dir(3),
         },
     )]);
-    let other_members = BTreeMap::from([1, 2].map(|id| (id, address(id))));
-    let (dir, lost_dir) = (cluster.dir(3), cluster.dir(1));
+    let other_members = BTreeMap::from([1, 2].map(|id| (id, address_of(id))));
+    let (survivor_dir, lost_dir) = (cluster.dir(3), cluster.dir(1));
     let restore_task = tokio::task::spawn_blocking(move || {
         assert!(matches!(
             Survivor::open(&lost_dir, CLUSTER),
             Err(RestoreError::NoReplica(_))
         ));
-        let survivor = Survivor::open(&dir, CLUSTER)?;
+        let survivor = Survivor::open(&survivor_dir, CLUSTER)?;
         let (_, survivor_status) = status
             .replicas
             .iter()
@@ -566,10 +570,10 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
         let (staged_restore, _) = restore(&locations, restore_input)?;
         drop(survivor);
         assert!(staged_restore.is_from_replica());
-        assert_eq!(staged_restore.occupied_dirs()?, [&dir]);
-        let moved_dir = staged_restore.move_aside(&dir, 7)?;
+        assert_eq!(staged_restore.occupied_dirs()?, [&survivor_dir]);
+        let moved_dir = staged_restore.move_aside(&survivor_dir, 7)?;
         staged_restore.install()?;
-        assert!(moved_dir.join("log/db").exists() && dir.join("log/db").exists());
+        assert!(moved_dir.join("log/db").exists() && survivor_dir.join("log/db").exists());
         Ok::<_, RestoreError>(())
     });
     restore_task.await.unwrap().unwrap();
@@ -589,6 +593,6 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
     cluster.start_together(&[1, 2], false).await;
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5]).await;
     cluster.stop(3).await;
-    assert_eq!(writer.read_tag("after").await, Some(1));
+    assert_eq!(writer.read_etag_byte("after").await, Some(1));
     cluster.stop_all().await;
 }

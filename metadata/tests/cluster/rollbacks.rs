@@ -44,7 +44,7 @@ async fn assert_nothing_lost(cluster: &Cluster, writer: &ObjectWriter) {
     drop(cluster.connect().await);
     for number in 0..OBJECT_COUNT {
         assert_eq!(
-            writer.read_tag(&format!("key-{number}")).await,
+            writer.read_etag_byte(&format!("key-{number}")).await,
             Some(number)
         );
     }
@@ -67,7 +67,7 @@ async fn rolled_back_follower_catches_up_again() {
     cluster.stop(1).await;
     cluster.start_replica(3).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
-    assert_eq!(writer.read_tag("after").await, Some(1));
+    assert_eq!(writer.read_etag_byte("after").await, Some(1));
     cluster.stop_all().await;
 }
 
@@ -75,12 +75,12 @@ async fn rolled_back_follower_catches_up_again() {
 async fn stale_replicas_do_not_outvote_up_to_date_replica() {
     let (mut cluster, writer) = roll_back_replica_2().await;
     cluster.stop(1).await;
-    // Replicas 2 and 3 stand for election long before replica 1 does.
-    for (id, election_ms) in [(1, 4000), (2, 1500), (3, 1500)] {
+    // Give replicas 2 and 3 shorter timeouts, so that they campaign long before replica 1.
+    for (id, election_timeout_ms) in [(1, 4000), (2, 1500), (3, 1500)] {
         let timing = RaftTiming {
             heartbeat_interval: Duration::from_millis(700),
-            election_min: Duration::from_millis(election_ms),
-            election_max: Duration::from_millis(election_ms + 500),
+            election_min: Duration::from_millis(election_timeout_ms),
+            election_max: Duration::from_millis(election_timeout_ms + 500),
         };
         let config = MetadataServerConfig {
             timing,
@@ -102,7 +102,7 @@ async fn replica_stops_if_majority_lost_its_writes() {
     cluster.start_together(&[2, 3], false).await;
     drop(cluster.connect().await);
     assert_eq!(
-        writer.read_tag("key-49").await,
+        writer.read_etag_byte("key-49").await,
         None,
         "the write should be missing, since no running replica has it"
     );

@@ -66,7 +66,7 @@ async fn duplicate_command_applies_once() {
         writer.metadata.commit(group, envelope).await.unwrap(),
         first_reply
     );
-    assert_eq!(writer.read_tag("key").await, Some(2));
+    assert_eq!(writer.read_etag_byte("key").await, Some(2));
     let conflicting_put = writer.put_command(
         writer.lease.allocate_command().id(),
         "key",
@@ -103,7 +103,7 @@ async fn concurrent_commands_share_log_entries() {
     }
     for task_number in 0..64 {
         assert_eq!(
-            writer.read_tag(&format!("{task_number}/7")).await,
+            writer.read_etag_byte(&format!("{task_number}/7")).await,
             Some(task_number)
         );
     }
@@ -188,7 +188,7 @@ async fn bucket_command_returns_after_all_fences_commit() {
     let config = metadata.refresh_config().await.unwrap();
     assert_eq!(config.buckets.values().next(), Some(&bucket));
     // An unchanged configuration is not sent again.
-    let config_since = async |version| {
+    let query_config_since = async |version| {
         metadata
             .cluster_query(ClusterQuery::ConfigSince {
                 known_version: version,
@@ -197,12 +197,12 @@ async fn bucket_command_returns_after_all_fences_commit() {
             .unwrap()
     };
     assert_eq!(
-        config_since(config.version).await,
+        query_config_since(config.version).await,
         ClusterResponse::ConfigUpToDate
     );
     let older_version = ConfigVersion(config.version.0 - 1);
     assert_eq!(
-        config_since(older_version).await,
+        query_config_since(older_version).await,
         ClusterResponse::ConfigIsPaged
     );
     assert!(std::sync::Arc::ptr_eq(
@@ -277,7 +277,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         copies_tombstoned: 7,
         ..GcProgress::default()
     };
-    let heartbeat = || Heartbeat {
+    let make_heartbeat = || Heartbeat {
         node,
         epoch: metadata.map().epoch,
         repair: repair_progress,
@@ -289,13 +289,13 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if send_heartbeats {
-                let _ = metadata.heartbeat(heartbeat()).await;
+                let _ = metadata.heartbeat(make_heartbeat()).await;
             }
             if metadata
                 .map()
                 .nodes
                 .get(&node)
-                .is_some_and(|entry| entry.state == state)
+                .is_some_and(|node_entry| node_entry.state == state)
             {
                 return true;
             }
@@ -312,7 +312,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         reaches_state(NodeState::Up, true).await,
         "a node with heartbeats was not marked up"
     );
-    // A node that registers again is up immediately, regardless of its last heartbeat.
+    // A node that registers again is marked up immediately, regardless of its last heartbeat.
     assert!(reaches_state(NodeState::Down, false).await);
     loop {
         let start_time = Instant::now();
@@ -371,7 +371,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    let cluster_time = async |group| match metadata
+    let query_cluster_time_ms = async |group| match metadata
         .query(group, IndexQuery::Time)
         .await
         .unwrap()
@@ -385,7 +385,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         send_heartbeats().await;
     }
     assert_eq!(
-        cluster_time(groups[0]).await,
+        query_cluster_time_ms(groups[0]).await,
         0,
         "the cluster time should stay unset until a bucket needs it"
     );
@@ -409,7 +409,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         .unwrap();
     let deadline = Instant::now() + TIMEOUT;
     for group in groups {
-        while cluster_time(group).await == 0 {
+        while query_cluster_time_ms(group).await == 0 {
             assert!(
                 Instant::now() < deadline,
                 "the cluster time was not committed"
@@ -417,7 +417,8 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
             send_heartbeats().await;
         }
         assert!(
-            (correct_clock_ms..correct_clock_ms + 120_000).contains(&cluster_time(group).await)
+            (correct_clock_ms..correct_clock_ms + 120_000)
+                .contains(&query_cluster_time_ms(group).await)
         );
     }
 }
@@ -552,7 +553,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
         writer.metadata.commit(group, envelope).await.unwrap(),
         Err(IndexRejection::BelowWatermark)
     );
-    let late_put = writer.put_command(
+    let put_after_lease_end = writer.put_command(
         writer.lease.allocate_command().id(),
         "key",
         3,
@@ -560,7 +561,11 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
     );
     writer.lease.clone().end().await.unwrap();
     assert_eq!(
-        writer.metadata.commit(group, late_put).await.unwrap(),
+        writer
+            .metadata
+            .commit(group, put_after_lease_end)
+            .await
+            .unwrap(),
         Err(IndexRejection::LeaseEnded)
     );
 }
@@ -570,7 +575,7 @@ async fn large_backlog_is_released_after_reader_ends() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("key");
-    let pending_release = async || {
+    let query_pending_release = async || {
         writer
             .metadata
             .query(group, IndexQuery::PendingRelease)
@@ -587,14 +592,19 @@ async fn large_backlog_is_released_after_reader_ends() {
         .for_each_concurrent(256, |_| writer.write("key", 1))
         .await;
     assert!(matches!(
-        pending_release().await,
+        query_pending_release().await,
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
-    // The number of watermarks needed to drain the backlog depends on the group's load.
+    // Each published watermark releases part of the backlog, and how many are needed depends on the
+    // group's load.
     let deadline = Instant::now() + TIMEOUT;
-    while pending_release().await != IndexResponse::PendingRelease(None) {
-        assert!(Instant::now() < deadline, "{:?}", pending_release().await);
+    while query_pending_release().await != IndexResponse::PendingRelease(None) {
+        assert!(
+            Instant::now() < deadline,
+            "{:?}",
+            query_pending_release().await
+        );
         writer.lease.publish().await.unwrap();
     }
 }
@@ -645,7 +655,7 @@ async fn command_size_is_limited_to_entry_size() {
         "{error:?}"
     );
     writer.write("large", 2).await;
-    assert_eq!(writer.read_tag("large").await, Some(2));
+    assert_eq!(writer.read_etag_byte("large").await, Some(2));
     let has_all_entries = |view: &GroupStatus| view.group == group && view.last_log_index >= 7;
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -683,8 +693,12 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     assert!(!lease.is_ended());
     // The lease holder sends no commands, so it must learn from its keepalive that the lease has
     // ended.
-    let end_lease = ClusterCommand::EndLease { lease: lease.id() };
-    metadata.cluster_command(end_lease).await.unwrap().unwrap();
+    let end_lease_command = ClusterCommand::EndLease { lease: lease.id() };
+    metadata
+        .cluster_command(end_lease_command)
+        .await
+        .unwrap()
+        .unwrap();
     lease.publish().await.unwrap();
     assert!(lease.is_ended());
 }
@@ -705,18 +719,18 @@ async fn client_connections_use_tcp_keepalive() {
     loop {
         // The columns are: local address, remote address, state (01 is established), queues, and
         // timer (02 is keepalive).
-        let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-        let rows = table
+        let socket_table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
+        let rows = socket_table
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let timers: Vec<&str> = rows
+        let timer_codes: Vec<&str> = rows
             .filter(|row| row[1] == hex_address && row[3] == "01")
             .map(|row| &row[5][..2])
             .collect();
-        if !timers.is_empty() && !timers.contains(&"00") {
+        if !timer_codes.is_empty() && !timer_codes.contains(&"00") {
             return;
         }
-        assert!(Instant::now() < deadline, "{timers:?}");
+        assert!(Instant::now() < deadline, "{timer_codes:?}");
         // A newly accepted connection has no timer yet.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_types::Headers;
 
 const OBJECT_COUNT: u64 = 300;
-const HEADER_BYTES: u64 = 7_000;
+const FILLER_HEADER_BYTES: u64 = 7_000;
 
 async fn write_large_manifest(writer: &ObjectWriter, key: String) {
     let ticket = writer.lease.allocate_command();
@@ -18,7 +18,7 @@ async fn write_large_manifest(writer: &ObjectWriter, key: String) {
     };
     manifest.headers = Headers(vec![(
         "x-amz-meta-filler".to_owned(),
-        "x".repeat(HEADER_BYTES as usize),
+        "x".repeat(FILLER_HEADER_BYTES as usize),
     )]);
     writer
         .metadata
@@ -56,12 +56,12 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
         .count()
         .await;
     cluster.throttle(3, 300_000);
-    let initial_bytes = cluster.bytes_sent_to(3);
+    let initial_sent_bytes = cluster.bytes_sent_to(3);
     cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
     let (sent_bytes, backlog_bytes) = (
-        cluster.bytes_sent_to(3) - initial_bytes,
-        OBJECT_COUNT * HEADER_BYTES,
+        cluster.bytes_sent_to(3) - initial_sent_bytes,
+        OBJECT_COUNT * FILLER_HEADER_BYTES,
     );
     assert!(
         (backlog_bytes..2 * backlog_bytes).contains(&sent_bytes),

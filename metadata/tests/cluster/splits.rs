@@ -38,7 +38,7 @@ pub async fn wait_for_split(cluster: &mut Cluster, metadata: &Metadata) {
     let start_time = Instant::now();
     while let Some(split) = fetch_splits(metadata).await.current {
         assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
-        cluster.supervise().await;
+        cluster.restart_failed_replicas().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -92,7 +92,7 @@ impl WriteLoad {
                         let (key, etag_byte) =
                             (format!("{writer_number}/{sequence:06}"), sequence as u8);
                         write_with_retries(&writer, &key, etag_byte).await;
-                        assert_eq!(writer.read_tag(&key).await, Some(etag_byte), "{key}");
+                        assert_eq!(writer.read_etag_byte(&key).await, Some(etag_byte), "{key}");
                         write_count.store(sequence + 1, Ordering::Relaxed);
                     }
                 })
@@ -122,8 +122,8 @@ impl WriteLoad {
     }
 }
 
-/// Writes as a gateway does: after a rejection, refreshes the configuration and retries with a new
-/// command id.
+/// Writes an object the way a gateway does: after a rejection, refreshes the configuration and
+/// retries with a new command id.
 async fn write_with_retries(writer: &ObjectWriter, key: &str, etag_byte: u8) {
     let start_time = Instant::now();
     loop {
@@ -149,10 +149,10 @@ async fn write_with_retries(writer: &ObjectWriter, key: &str, etag_byte: u8) {
 async fn split_under_load_loses_and_duplicates_nothing() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
-    let load = WriteLoad::start(&writer);
-    let lister = {
-        let (writer, should_stop) = (Arc::clone(&writer), Arc::clone(&load.should_stop));
-        let write_counts = load.write_counts.clone();
+    let write_load = WriteLoad::start(&writer);
+    let list_task = {
+        let (writer, should_stop) = (Arc::clone(&writer), Arc::clone(&write_load.should_stop));
+        let write_counts = write_load.write_counts.clone();
         tokio::spawn(async move {
             while !should_stop.load(Ordering::Relaxed) {
                 let acknowledged_counts: Vec<u64> = write_counts
@@ -188,8 +188,8 @@ async fn split_under_load_loses_and_duplicates_nothing() {
         writer.metadata.refresh_config().await.unwrap();
         assert_eq!(writer.metadata.index_groups(), groups);
     }
-    let written_keys = load.stop().await;
-    lister.await.unwrap();
+    let written_keys = write_load.stop().await;
+    list_task.await.unwrap();
     assert_eq!(list_keys(&writer).await, written_keys);
     assert!(written_keys.len() > 100, "{}", written_keys.len());
 
@@ -219,13 +219,13 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
             .iter()
             .map(|(_, index, digest)| (*index, *digest))
             .collect();
-        let is_same_index = digests
+        let are_at_same_index = digests
             .iter()
             .map(|(_, index, _)| index)
             .collect::<BTreeSet<_>>()
             .len()
             == 1;
-        if digests.len() >= 3 && is_same_index {
+        if digests.len() >= 3 && are_at_same_index {
             return assert_eq!(distinct_states.len(), 1, "{group}: the replicas differ");
         }
         assert!(start_time.elapsed() < TIMEOUT, "{group}: {digests:?}");
@@ -237,7 +237,7 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
 async fn split_resumes_after_replica_restarts() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
-    let load = WriteLoad::start(&writer);
+    let write_load = WriteLoad::start(&writer);
     start_split(&writer.metadata, MetaGroupId(1)).await;
     let (mut poll_count, start_time) = (0, Instant::now());
     while let Some(split) = fetch_splits(&writer.metadata).await.current {
@@ -251,7 +251,7 @@ async fn split_resumes_after_replica_restarts() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let written_keys = load.stop().await;
+    let written_keys = write_load.stop().await;
     assert_eq!(list_keys(&writer).await, written_keys);
     cluster.stop_all().await;
 }
@@ -309,7 +309,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     wait_for_split(&mut cluster, &writer.metadata).await;
     for number in 0..50 {
         assert_eq!(
-            writer.read_tag(&format!("key-{number:02}")).await,
+            writer.read_etag_byte(&format!("key-{number:02}")).await,
             Some(number)
         );
     }

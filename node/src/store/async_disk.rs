@@ -15,8 +15,8 @@ use tenfour_types::shard_service::ShardError;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Number of checks for a stalled disk per stall timeout.
-const POLLS_PER_TIMEOUT: u32 = 8;
+/// How many times `with_stall_timeout` checks for a stalled disk within one timeout period.
+const STALL_CHECKS_PER_TIMEOUT: u32 = 8;
 
 impl<M: RecordMemory> DiskStore<M> {
     /// Awaits `operation`, but returns [`ShardError::Overloaded`] once the disk has spent
@@ -31,7 +31,7 @@ impl<M: RecordMemory> DiskStore<M> {
             < stall_timeout.as_millis()
         {
             if let Ok(response) =
-                timeout(stall_timeout / POLLS_PER_TIMEOUT, operation.as_mut()).await
+                timeout(stall_timeout / STALL_CHECKS_PER_TIMEOUT, operation.as_mut()).await
             {
                 return response;
             }

@@ -8,9 +8,9 @@
 //! While the index is incomplete, the live records cannot be identified, so the thread scans
 //! segments into the index instead (see `backfill`).
 //!
-//! Invariant: a segment that could not be emptied is retried only once it has fewer live records,
-//! or once half of the disk's segments have been reused. In the second case, about half of the
-//! segment's tombstones have become obsolete.
+//! Invariant: if a segment could not be emptied, its compaction is not retried until it has fewer
+//! live records, or until half of the disk's segments have been reused. In the second case, about
+//! half of the segment's tombstones have become obsolete.
 
 mod backfill;
 
@@ -40,21 +40,22 @@ pub(super) struct Compactor<D: Disk, M> {
     engine: D::Engine,
     queue: Arc<Queue<AppendJob<M>>>,
     /// Compaction attempts that did not empty their segment, by segment generation.
-    attempts: HashMap<u64, IncompleteAttempt>,
+    incomplete_attempts: HashMap<u64, IncompleteAttempt>,
     /// Unwritten tombstones for the old copies of records that were moved before an error. Without
     /// these tombstones, an index rebuild would resurrect the old copies once the new ones are
     /// deleted. Tombstones stored in the victim segment are not included, since the next scan finds
     /// them again.
     pending_tombstones: Vec<Tombstone>,
-    /// Since when a dead segment has needed only a checkpoint to become free.
+    /// When dead segments (those without live data) started waiting for the checkpoint that frees
+    /// them.
     awaits_checkpoint_since: Option<Instant>,
 }
 
 struct IncompleteAttempt {
     /// Number of live records that remained.
     live_records: u64,
-    /// The segment is retried, even if `live_records` has not decreased, once the order (log
-    /// position) of the next new segment exceeds this value.
+    /// Compaction is retried once the order (log position) of the next new segment exceeds this
+    /// value, even if `live_records` has not decreased.
     retry_after_order: u64,
 }
 
@@ -79,7 +80,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             engine: shared.disk.engine()?,
             shared,
             queue,
-            attempts: HashMap::new(),
+            incomplete_attempts: HashMap::new(),
             pending_tombstones: Vec::new(),
             awaits_checkpoint_since: None,
         })
@@ -106,20 +107,20 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    /// Has the appender take a checkpoint if dead segments have long been waiting for one. An idle
-    /// disk would otherwise never return their space to the file system.
+    /// Asks the appender for a checkpoint if dead segments have been waiting for one for
+    /// `RELEASE_DELAY`. An idle disk would otherwise never return their space to the file system.
     fn request_overdue_checkpoint(&mut self) {
         if !self.shared.space.lock().awaits_checkpoint() {
             self.awaits_checkpoint_since = None;
             return;
         }
-        let since = self
+        let waiting_since = self
             .awaits_checkpoint_since
             .get_or_insert_with(Instant::now);
-        if since.elapsed() >= RELEASE_DELAY.scaled() {
+        if waiting_since.elapsed() >= RELEASE_DELAY.scaled() {
             self.awaits_checkpoint_since = None;
-            // An empty batch of moves ends with a checkpoint. If the queue is full, the disk is
-            // busy, and takes checkpoints anyway.
+            // An empty `MoveBatch` makes the appender start a checkpoint. If the queue is full, the
+            // disk is busy, and takes checkpoints anyway.
             let (sender, _) = sync_channel(1);
             drop(
                 self.queue
@@ -143,13 +144,15 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn select_victims(&mut self) -> Vec<SegmentHeader> {
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
-        self.attempts
+        self.incomplete_attempts
             .retain(|generation, _| state.live_generations.contains(generation));
         let should_retry = |generation, live_records| {
             let is_retry_due = |attempt: &IncompleteAttempt| {
                 live_records < attempt.live_records || state.next_order > attempt.retry_after_order
             };
-            self.attempts.get(&generation).is_none_or(is_retry_due)
+            self.incomplete_attempts
+                .get(&generation)
+                .is_none_or(is_retry_due)
         };
         state.select_victims(&self.shared.space, should_retry)
     }
@@ -186,7 +189,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             .filter(|segment| segment.header.generation_id == header.generation_id);
         if let Some(segment) = remaining_segment {
             let retry_after_order = state.next_order + state.segments.len() as u64 / 2;
-            self.attempts.insert(
+            self.incomplete_attempts.insert(
                 header.generation_id,
                 IncompleteAttempt {
                     live_records: segment.live_stats.records,
@@ -222,9 +225,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             if tombstones.len() >= TOMBSTONES_MAX {
                 move_batch.tombstones.clone_from(tombstones);
             }
-            let has_tombstones = !move_batch.tombstones.is_empty();
+            let batch_has_tombstones = !move_batch.tombstones.is_empty();
             let old_copy_tombstones = self.submit_moves(move_batch)?;
-            if has_tombstones {
+            if batch_has_tombstones {
                 tombstones.clear();
             }
             tombstones.extend(old_copy_tombstones);
@@ -273,15 +276,15 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         );
         while let Some(record) = scanner.next_record() {
             match record.entry {
-                Entry::Shard(shard) => {
-                    let key = ShardKey::from(&shard);
+                Entry::Shard(shard_header) => {
+                    let key = ShardKey::from(&shard_header);
                     let row = self.shared.find_copy(&key)?;
-                    let is_current = |row: &IndexRow| {
+                    let is_indexed_copy = |row: &IndexRow| {
                         (row.segment, row.offset) == (header.number, record.offset)
                     };
                     live_contents
                         .records
-                        .extend(row.filter(is_current).map(|row| (key, row)));
+                        .extend(row.filter(is_indexed_copy).map(|row| (key, row)));
                 }
                 Entry::Tombstones(tombstones) => {
                     let is_needed = |tombstone: &Tombstone| {
@@ -308,16 +311,21 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     ) -> Option<MovedRecord> {
         let record_len = record_bytes(row.payload_bytes as usize);
         let (file, _) = self.shared.open_segment(header.number).ok()?;
-        let mut memory = AlignedBuffer::zeroed(record_len);
-        let result = read_one(&mut self.engine, &file, u64::from(row.offset), &mut memory);
-        if let Err(error) = &result {
+        let mut record_buffer = AlignedBuffer::zeroed(record_len);
+        let read_result = read_one(
+            &mut self.engine,
+            &file,
+            u64::from(row.offset),
+            &mut record_buffer,
+        );
+        if let Err(error) = &read_result {
             tracing::warn!(
                 segment = header.number,
                 %error,
                 "failed to read a record for compaction"
             );
         }
-        match result.map(|()| VerifiedRecord::verify(memory, record_len)) {
+        match read_result.map(|()| VerifiedRecord::verify(record_buffer, record_len)) {
             Ok(Ok(record)) if record.key() == key => Some(MovedRecord { row, record }),
             _ if self.shared.locate(&key) == Ok(row) => {
                 self.shared.index.mark_damaged(key);
@@ -338,7 +346,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         receiver.recv().map_err(|_| ShardError::DiskOut)?
     }
 
-    fn throttle(&self, bytes: u64) {
+    fn throttle(&self, moved_bytes: u64) {
         let (bytes_per_second, mut state) = (
             self.shared
                 .space
@@ -346,7 +354,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 .load(Ordering::Relaxed),
             self.shared.space.lock(),
         );
-        let delay_ms = (bytes * 1000).checked_div(bytes_per_second).unwrap_or(0);
+        let delay_ms = (moved_bytes * 1000)
+            .checked_div(bytes_per_second)
+            .unwrap_or(0);
         let deadline = Instant::now() + Duration::from_millis(delay_ms);
         while Instant::now() < deadline
             && !state.is_nearly_full(&self.shared.space)

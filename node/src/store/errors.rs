@@ -8,7 +8,8 @@ use thiserror::Error;
 /// Failure to open or create a disk.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// A known disk's directory has no superblock: the disk was wiped or is not mounted.
+    /// The disk is in the cluster map, but its directory has no superblock: the disk was wiped or
+    /// is not mounted.
     #[error(
         "the directory has no superblock, although the cluster knows this disk: check that it is \
          mounted. A wiped disk needs a new target id"
@@ -48,7 +49,7 @@ pub enum OpenError {
     )]
     UnsupportedVersion {
         found: u16,
-        /// The newest supported version.
+        /// The newest disk format version that this release can read.
         newest_supported: u16,
     },
     /// The configuration is invalid.
@@ -93,11 +94,11 @@ impl OpenError {
     }
 }
 
-/// Returns whether the process or the system ran out of file descriptors. That is transient, and
-/// says nothing about the disk.
+/// Returns whether the process or the system ran out of file descriptors. Such an error is
+/// transient, and does not indicate a disk fault.
 pub(super) fn is_out_of_descriptors(error: &(dyn Error + 'static)) -> bool {
-    let code = error.downcast_ref().and_then(io::Error::raw_os_error);
-    matches!(code, Some(libc::EMFILE | libc::ENFILE))
+    let errno = error.downcast_ref().and_then(io::Error::raw_os_error);
+    matches!(errno, Some(libc::EMFILE | libc::ENFILE))
         || error.source().is_some_and(is_out_of_descriptors)
 }
 

@@ -5,8 +5,8 @@ pub(super) struct FieldReader<'a>(pub(super) &'a [u8]);
 
 impl FieldReader<'_> {
     pub(super) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (head, rest) = self.0.split_first_chunk::<N>()?;
+        let (field, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
-        Some(*head)
+        Some(*field)
     }
 }

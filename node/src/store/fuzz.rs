@@ -3,8 +3,8 @@
 //!
 //! Each function accepts any input, panics if an invariant is violated, and returns whether the
 //! input decoded. Where a checksum would reject nearly all inputs, each input is also tried with
-//! corrected checksums. Random corruption does not produce bad data with a valid checksum, but our
-//! own bugs can.
+//! corrected checksums. Random corruption does not produce bad data with a valid checksum, but a
+//! bug in tenfour can.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, VerifiedRecord, decode_tombstones, encode_tombstones};
@@ -18,7 +18,7 @@ use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{STAMP_BYTES, ShardHeader, TABLE_OFFSET, header_bytes, shard_digest};
 
 /// The scanned segment's generation, which record stamps must match.
-const GENERATION: u64 = 0x1122_3344_5566_7788;
+const SEGMENT_GENERATION: u64 = 0x1122_3344_5566_7788;
 /// Input bytes per block of a scanned segment. The rest of each block is zero, so that one input
 /// covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
@@ -38,7 +38,7 @@ pub fn superblock(bytes: &[u8]) -> bool {
                 true
             })
     };
-    round_trips(&with_block_crcs(bytes, &[0])) | round_trips(bytes)
+    round_trips(&with_valid_block_crcs(bytes, &[0])) | round_trips(bytes)
 }
 
 /// Fuzzes one copy of a segment header, and segment file names.
@@ -59,7 +59,7 @@ pub fn segment(bytes: &[u8]) -> bool {
         segment_number.is_none_or(|number| file_name(number).as_bytes() == bytes),
         "a segment must have exactly one file name"
     );
-    round_trips(&with_block_crcs(bytes, &[0])) | round_trips(bytes) | segment_number.is_some()
+    round_trips(&with_valid_block_crcs(bytes, &[0])) | round_trips(bytes) | segment_number.is_some()
 }
 
 /// Fuzzes the index's row formats.
@@ -122,24 +122,24 @@ fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
 /// Fuzzes the segment scanner. The input supplies the first bytes of each block. The segment is
 /// scanned both unchanged and with corrected checksums.
 pub fn scan(bytes: &[u8]) -> bool {
-    let build_file = |digest_source: Option<DigestSource>| {
-        let mut file = vec![0; FIRST_RECORD_OFFSET as usize];
+    let build_segment_contents = |digest_source: Option<DigestSource>| {
+        let mut segment_contents = vec![0; FIRST_RECORD_OFFSET as usize];
         for input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(BLOCKS_MAX) {
             let mut block = input.to_vec();
             block.resize(BLOCK_BYTES, 0);
-            file.extend(digest_source.map_or(block.clone(), |digest_source| {
+            segment_contents.extend(digest_source.map_or(block.clone(), |digest_source| {
                 with_valid_checksums(&block, digest_source)
             }));
         }
-        file
+        segment_contents
     };
     let record_counts =
         [None, Some(DigestSource::Table), Some(DigestSource::Payload)].map(|digest_source| {
-            let file = build_file(digest_source);
-            let records = scan_and_check(&file, true);
-            // Without payload verification, torn records count as intact.
+            let segment_contents = build_segment_contents(digest_source);
+            let records = scan_and_check(&segment_contents, true);
+            // Without payload verification, the scanner reports no record as torn.
             assert!(
-                scan_and_check(&file, false)
+                scan_and_check(&segment_contents, false)
                     .iter()
                     .all(|record| !matches!(record.entry, Entry::Torn(_)))
             );
@@ -157,7 +157,7 @@ fn scan_and_check(contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> 
     disk.corrupt("segment", |bytes| bytes.extend_from_slice(contents));
     let (segment_bytes, file_bytes) = (contents.len() as u32 - 1, contents.len() as u64);
     let header = SegmentHeader {
-        generation_id: GENERATION,
+        generation_id: SEGMENT_GENERATION,
         order: 1,
         min_sequence: 3,
         disk_generation: 9,
@@ -181,7 +181,7 @@ fn scan_and_check(contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> 
         assert!(
             scanned_record.offset >= previous_end
                 && scanned_record.offset % BLOCK_BYTES as u32 == 0,
-            "records overlap"
+            "a scanned record overlaps the previous one or is not block-aligned"
         );
         let is_torn = matches!(scanned_record.entry, Entry::Torn(_));
         previous_end = scanned_record.offset
@@ -210,21 +210,21 @@ fn scan_and_check(contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> 
     records
 }
 
-fn check_entry(scanned_record: &ScannedRecord, file: &[u8], verify_payloads: bool) {
-    let start = scanned_record.offset as usize;
-    let record = file
-        .get(start..start + scanned_record.record_bytes as usize)
+fn check_entry(scanned_record: &ScannedRecord, segment_contents: &[u8], verify_payloads: bool) {
+    let record_start = scanned_record.offset as usize;
+    let record = segment_contents
+        .get(record_start..record_start + scanned_record.record_bytes as usize)
         .unwrap_or_default();
     match &scanned_record.entry {
-        Entry::Tombstones(entries) => {
-            assert!(entries.len() <= TOMBSTONES_MAX);
+        Entry::Tombstones(tombstones) => {
+            assert!(tombstones.len() <= TOMBSTONES_MAX);
             assert_eq!(
-                decode_tombstones(&encode_tombstones(entries)).as_ref(),
-                Some(entries)
+                decode_tombstones(&encode_tombstones(tombstones)).as_ref(),
+                Some(tombstones)
             );
         }
-        Entry::Shard(shard) => {
-            assert_eq!(shard.record_bytes(), record.len());
+        Entry::Shard(shard_header) => {
+            assert_eq!(shard_header.record_bytes(), record.len());
             let is_intact = VerifiedRecord::verify(record.to_vec(), record.len()).is_ok();
             assert!(
                 is_intact || !verify_payloads,
@@ -235,8 +235,9 @@ fn check_entry(scanned_record: &ScannedRecord, file: &[u8], verify_payloads: boo
     }
 }
 
-/// Corrects the trailing CRC-64 of the 64-byte blocks at the given offsets.
-fn with_block_crcs(bytes: &[u8], block_offsets: &[usize]) -> Vec<u8> {
+/// Returns a copy of `bytes` in which the 64-byte blocks at the given offsets end with a valid
+/// CRC-64.
+fn with_valid_block_crcs(bytes: &[u8], block_offsets: &[usize]) -> Vec<u8> {
     let mut corrected_bytes = bytes.to_vec();
     for block_offset in block_offsets {
         let Some(block) = corrected_bytes.get_mut(*block_offset..block_offset + 64) else {
@@ -258,7 +259,7 @@ enum DigestSource {
 /// Corrects the checksums of a record's stamp, header, digest and tombstones. With
 /// [`DigestSource::Payload`], also recomputes its block table.
 fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
-    let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
+    let mut record = with_valid_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
         let tombstone_count = record.get(74..76).map_or(0, |count| {
             usize::from(count[0]) | usize::from(count[1]) << 8
@@ -281,21 +282,21 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
         let checksums = checksums
             .iter()
             .flat_map(|checksums| checksums.iter())
-            .flat_map(|sum| sum.to_le_bytes());
+            .flat_map(|checksum| checksum.to_le_bytes());
         record
             .iter_mut()
             .skip(TABLE_OFFSET)
             .zip(checksums)
             .for_each(|(dest, byte)| *dest = byte);
         let block_count = payload_bytes.div_ceil(CRC_BLOCK_BYTES);
-        let table = record
+        let checksum_table = record
             .get(TABLE_OFFSET..TABLE_OFFSET + 8 * block_count)
             .unwrap_or_default();
-        let checksums: Vec<u64> = table
+        let checksums: Vec<u64> = checksum_table
             .as_chunks::<8>()
             .0
             .iter()
-            .map(|sum| u64::from_le_bytes(*sum))
+            .map(|checksum| u64::from_le_bytes(*checksum))
             .collect();
         let digest = shard_digest(
             header.stripe,
@@ -309,7 +310,7 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
             .zip(digest.0)
             .for_each(|(dest, byte)| *dest = byte);
     }
-    with_block_crcs(&record, &[STAMP_BYTES])
+    with_valid_block_crcs(&record, &[STAMP_BYTES])
 }
 
 #[cfg(test)]
@@ -336,7 +337,7 @@ mod tests {
         }
     }
 
-    /// A record of the smallest shard, whose payload repeats one byte.
+    /// Builds a shard record of the minimum size, with a payload filled with `fill_byte`.
     fn shard(index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
         let payload = vec![fill_byte; SHARD_BYTES_MIN];
         let checksums = tenfour_erasure::block_sums(&payload);
@@ -358,7 +359,7 @@ mod tests {
 
     fn with_stamp(mut record: Vec<u8>, sequence: u64) -> Vec<u8> {
         let stamp = Stamp {
-            segment: GENERATION,
+            segment: SEGMENT_GENERATION,
             sequence,
             record_bytes: record.len() as u32,
             offset: 0,
@@ -367,21 +368,21 @@ mod tests {
         record
     }
 
-    fn tombstone_record(count: u64, sequence: u64) -> Vec<u8> {
+    fn tombstone_record(tombstone_count: u64, sequence: u64) -> Vec<u8> {
         let index = ShardIndex::new(13).unwrap();
         let key = ShardKey {
             stripe: stripe(),
             index,
             digest: Digest([5; 16]),
         };
-        let entries: Vec<_> = (0..count)
+        let tombstones: Vec<_> = (0..tombstone_count)
             .map(|number| Tombstone {
                 key,
                 generation: number,
                 sequence: number,
             })
             .collect();
-        with_stamp(encode_tombstones(&entries).to_vec(), sequence)
+        with_stamp(encode_tombstones(&tombstones).to_vec(), sequence)
     }
 
     #[test]
@@ -402,7 +403,7 @@ mod tests {
 
     fn header() -> SegmentHeader {
         SegmentHeader {
-            generation_id: GENERATION,
+            generation_id: SEGMENT_GENERATION,
             order: 4,
             min_sequence: 1 << 20,
             disk_generation: 9,
@@ -452,7 +453,7 @@ mod tests {
                 segment: 5,
                 live_stats,
                 header,
-                tombstoned_generations: vec![GENERATION, 3],
+                tombstoned_generations: vec![SEGMENT_GENERATION, 3],
             }
             .to_bytes()
         };

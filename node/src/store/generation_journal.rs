@@ -1,5 +1,5 @@
 //! A journal of recently started segment generations. Startup reads only these segments' headers,
-//! and takes all others from the last checkpoint.
+//! and takes the other segments' headers from the last checkpoint.
 //!
 //! ```text
 //!     0  a ring of 1024 segment headers, 64 bytes each: order N is at position N % 1024; unused entries are zero
@@ -10,8 +10,9 @@
 //! header is written.
 //!
 //! Invariant: while the file exists, every new generation is recorded in it, and a recreated file
-//! starts with the newest generation. So a journal that contains a checkpoint's last generation,
-//! and every later order without a break, lists all generations started since that checkpoint.
+//! starts with the newest generation. So if the journal contains a checkpoint's last generation,
+//! and the later orders (generation sequence numbers) are consecutive, it lists all generations
+//! started since that checkpoint.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -22,7 +23,8 @@ use std::io::{self, ErrorKind};
 const FILE_NAME: &str = "lives";
 const HEADER_BYTES: usize = 64;
 const HEADERS_PER_BLOCK: usize = BLOCK_BYTES / HEADER_BYTES;
-/// Ring size. It is much larger than the number of generations that start between two checkpoints.
+/// Number of entries in the ring. It is much larger than the number of generations that start
+/// between two checkpoints.
 const RING_ENTRIES: usize = 1024;
 const RING_BYTES: usize = RING_ENTRIES * HEADER_BYTES;
 const COPY_COUNT: usize = 2;
@@ -52,9 +54,9 @@ impl<F> GenerationJournal<F> {
         newest_header: &SegmentHeader,
     ) -> io::Result<Self> {
         let existing_journal = Self::read(disk, newest_header.disk_generation)?;
-        if let Some(journal) = existing_journal.filter(|existing| {
-            existing.header_for_order(newest_header.order) == Some(newest_header)
-        }) {
+        if let Some(journal) = existing_journal
+            .filter(|journal| journal.header_for_order(newest_header.order) == Some(newest_header))
+        {
             return Ok(journal);
         }
         remove(disk)?;
@@ -86,15 +88,15 @@ impl<F> GenerationJournal<F> {
         engine: &mut E,
         header: &SegmentHeader,
     ) -> io::Result<()> {
-        let position = ring_position(header.order);
-        if let Some(entry) = self.ring.get_mut(position) {
+        let ring_index = ring_position(header.order);
+        if let Some(entry) = self.ring.get_mut(ring_index) {
             *entry = Some(*header);
         }
-        let block_start_position = position / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
+        let block_first_index = ring_index / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (bytes, entry) in block
             .chunks_exact_mut(HEADER_BYTES)
-            .zip(self.ring.iter().skip(block_start_position))
+            .zip(self.ring.iter().skip(block_first_index))
         {
             if let Some(entry) = entry {
                 bytes.copy_from_slice(&entry.to_bytes());
@@ -103,7 +105,7 @@ impl<F> GenerationJournal<F> {
         for copy_index in 0..COPY_COUNT {
             engine.write(
                 &self.file,
-                (copy_index * RING_BYTES + block_start_position * HEADER_BYTES) as u64,
+                (copy_index * RING_BYTES + block_first_index * HEADER_BYTES) as u64,
                 &[&block],
             )?;
         }
@@ -169,11 +171,11 @@ fn try_read<D: Disk>(
         )
         .map(|()| ring)
     };
-    let copies = [read_copy(0), read_copy(1)];
+    let ring_copies = [read_copy(0), read_copy(1)];
     let mut ring = Vec::with_capacity(RING_ENTRIES);
     for entry_offset in (0..RING_BYTES).step_by(HEADER_BYTES) {
-        let valid_entries = copies.iter().flatten().filter_map(|copy| {
-            let bytes = copy.get(entry_offset..entry_offset + HEADER_BYTES)?;
+        let valid_entries = ring_copies.iter().flatten().filter_map(|ring_copy| {
+            let bytes = ring_copy.get(entry_offset..entry_offset + HEADER_BYTES)?;
             let header = SegmentHeader::from_bytes(bytes)
                 .filter(|header| header.disk_generation == disk_generation);
             (header.is_some() || bytes.iter().all(|byte| *byte == 0)).then_some(header)
@@ -228,7 +230,7 @@ mod tests {
         assert_eq!(
             segments_since(&disk, 42),
             None,
-            "a checkpoint ahead of the journal is not covered"
+            "the journal must not cover a checkpoint that is newer than its last entry"
         );
         (41..=44).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
         let disk = disk.after_power_cut(0, dir.path());
@@ -241,14 +243,14 @@ mod tests {
         assert_eq!(
             segments_since(&disk, 41),
             Some(vec![0, 1, 2, 3, 4]),
-            "the journal continues after reopening"
+            "reopening should keep the journal's entries"
         );
         (45..45 + RING_ENTRIES as u64)
             .for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
         assert_eq!(
             segments_since(&disk, 45),
             None,
-            "the ring has wrapped around"
+            "overwritten ring entries must be reported as unknown"
         );
         assert_eq!(
             segments_since(&disk, 46).map(|segments| segments.len()),
@@ -296,7 +298,7 @@ mod tests {
         assert_eq!(
             segments_since(&disk, 6),
             Some(vec![5, 6]),
-            "the first copy cannot be read"
+            "the second copy should be used if the first is unreadable"
         );
         disk.set_faults(Faults {
             fail_reads: true,
@@ -308,7 +310,7 @@ mod tests {
             GenerationJournal::read(&disk, DISK_GENERATION + 1)
                 .unwrap()
                 .is_none(),
-            "the journal belongs to another disk"
+            "another disk's journal should be ignored"
         );
     }
 

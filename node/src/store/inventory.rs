@@ -63,18 +63,18 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
 impl<M> DiskStore<M> {
     /// Returns the shards that are not in the index, or whose segment is gone. Reads no records.
     pub fn find_missing(&self, mut keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ShardError> {
-        let mut result = Ok(());
+        let mut lookup_result = Ok(());
         keys.retain(|key| match self.view.is_missing(key) {
             Ok(is_missing) => is_missing,
             Err(error) => {
-                result = Err(error);
+                lookup_result = Err(error);
                 false
             }
         });
-        result.map(|()| keys)
+        lookup_result.map(|()| keys)
     }
 
-    /// Adds a shard that this disk should hold, but does not, to [`Self::damaged_keys`].
+    /// Adds a shard to [`Self::damaged_keys`] because it belongs on this disk but is missing.
     pub fn mark_missing(&self, key: ShardKey) {
         self.view.mark_missing(key);
     }
@@ -97,7 +97,8 @@ impl<M> DiskStore<M> {
     }
 
     /// Returns the next write sequence number. Every existing copy has a lower
-    /// [`super::StoredCopy::sequence`]; copies stored or moved later do not.
+    /// [`super::StoredCopy::sequence`], and copies stored or moved later get this number or a
+    /// higher one.
     pub fn next_sequence(&self) -> u64 {
         self.view.next_sequence()
     }

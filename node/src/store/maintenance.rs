@@ -1,8 +1,9 @@
 //! A disk's maintenance thread: zeroes space ahead of the appender, creates and recycles segments,
 //! writes index checkpoints, and checks the directory when idle.
 //!
-//! Invariants: space is allocated, and the file's directory flushed, before the appender gets it;
-//! and no segment generation starts that a checkpoint could miss (`generation_journal`).
+//! Invariants: the appender gets space only after it is allocated and the file's directory is
+//! flushed. If checkpoints rely on the `generation_journal`, each new segment generation is
+//! recorded there before it starts.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
 use super::generation_journal::{self, GenerationJournal};
@@ -23,8 +24,8 @@ const ZERO_BUFFER_BYTES: usize = 256 << 10;
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
 /// Interval between directory checks. A full disk rechecks its free space at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long writes to a reopened index may keep failing without a reported cause before the index
-/// is considered corrupt.
+/// If writes to a reopened index keep failing for this long without a reported cause, the index is
+/// considered corrupt.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
@@ -37,7 +38,7 @@ pub(super) struct Maintenance<D: Disk> {
     zeroing_files: Vec<(u32, D::File)>,
     /// Time of the last directory and free space check.
     last_check_at: Instant,
-    /// When checkpoint writes started failing despite free space.
+    /// When checkpoint writes started failing for a reason other than a full disk.
     index_failing_since: Option<Instant>,
     rebuild_limiter: RebuildLimiter,
     /// `None` if no checkpoint relies on the journal, or if the disk has no space for it.
@@ -53,8 +54,8 @@ enum MaintenanceTask {
     RebuildIndex,
     ZeroRange {
         segment_number: u32,
-        start: u32,
-        end: u32,
+        start_offset: u32,
+        end_offset: u32,
     },
     PrepareSegment,
     Checkpoint(FrozenRows),
@@ -92,8 +93,8 @@ impl<D: Disk> Maintenance<D> {
                 MaintenanceTask::RebuildIndex => self.rebuild_index(),
                 MaintenanceTask::ZeroRange {
                     segment_number,
-                    start: start_offset,
-                    end: end_offset,
+                    start_offset,
+                    end_offset,
                 } => self.zero_range(segment_number, start_offset, end_offset),
                 MaintenanceTask::PrepareSegment => self.prepare_next_segment(),
                 MaintenanceTask::Checkpoint(frozen_rows) => self.write_checkpoint(frozen_rows),
@@ -213,7 +214,7 @@ impl<D: Disk> Maintenance<D> {
         let read_results = SegmentHeader::read(&mut self.engine, &files);
         if !read_results
             .iter()
-            .any(|read_result| matches!(read_result, Ok(Some(stored)) if *stored == header))
+            .any(|read_result| matches!(read_result, Ok(Some(stored_header)) if *stored_header == header))
         {
             tracing::warn!(
                 target_id = %self.shared.health.disk_id,
@@ -255,25 +256,36 @@ impl<D: Disk> Maintenance<D> {
         })
     }
 
-    fn zero_range(&mut self, number: u32, start_offset: u32, end_offset: u32) -> io::Result<()> {
+    fn zero_range(
+        &mut self,
+        segment_number: u32,
+        start_offset: u32,
+        end_offset: u32,
+    ) -> io::Result<()> {
         if self
             .zeroing_files
             .iter()
-            .all(|(open_number, _)| *open_number != number)
+            .all(|(open_segment_number, _)| *open_segment_number != segment_number)
         {
             self.zeroing_files.truncate(1);
-            self.zeroing_files
-                .insert(0, (number, self.shared.disk.open(&file_name(number))?));
+            self.zeroing_files.insert(
+                0,
+                (
+                    segment_number,
+                    self.shared.disk.open(&file_name(segment_number))?,
+                ),
+            );
         }
         let Some((_, file)) = self
             .zeroing_files
             .iter()
-            .find(|(open_number, _)| *open_number == number)
+            .find(|(open_segment_number, _)| *open_segment_number == segment_number)
         else {
             return Ok(());
         };
         let (start, end) = (start_offset.into(), end_offset.into());
-        // Space that the file already has may hold the remains of a crash, which must be erased.
+        // Space within the file's current length may hold partial writes from a crash, so it must
+        // be overwritten with zeroes.
         let has_large_records = self.shared.space.lock().has_large_records;
         let allocate_result = if has_large_records && self.shared.disk.length(file)? == start {
             // No flush is needed: a record's own flush persists the file's length.
@@ -281,7 +293,7 @@ impl<D: Disk> Maintenance<D> {
         } else {
             Err(ErrorKind::Unsupported.into())
         };
-        let is_unwritten = allocate_result.is_ok();
+        let is_allocated_unwritten = allocate_result.is_ok();
         let write_result = match allocate_result {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 write_zeroes(&mut self.engine, file, &self.zeroes, start, end)
@@ -295,7 +307,7 @@ impl<D: Disk> Maintenance<D> {
             Err(error) => return Err(error),
         };
         let mut state = self.shared.space.lock();
-        state.has_unwritten_space |= is_unwritten;
+        state.has_unwritten_space |= is_allocated_unwritten;
         let State {
             active_head,
             next_head,
@@ -304,7 +316,7 @@ impl<D: Disk> Maintenance<D> {
         for head in [active_head, next_head]
             .into_iter()
             .flatten()
-            .filter(|head| head.segment_number == number)
+            .filter(|head| head.segment_number == segment_number)
         {
             match zeroed_end_result {
                 Ok(end_offset) => head.zeroed_end = head.zeroed_end.max(end_offset),
@@ -321,10 +333,17 @@ impl<D: Disk> Maintenance<D> {
         let shared = Arc::clone(&self.shared);
         shared.update_file_capacity()?;
         self.open_journal()?;
-        let (recycled_number, number, order, min_sequence, free_segment_count, wants_spare) = {
+        let (
+            recycled_number,
+            number,
+            order,
+            min_sequence,
+            free_segment_count,
+            may_use_spare_segments,
+        ) = {
             let mut state = shared.space.lock();
-            let wants_spare = std::mem::take(&mut state.needs_spare);
-            let spare_segment_count = if wants_spare {
+            let may_use_spare_segments = std::mem::take(&mut state.needs_spare);
+            let spare_segment_count = if may_use_spare_segments {
                 0
             } else {
                 shared.space.spare_segments()
@@ -335,7 +354,7 @@ impl<D: Disk> Maintenance<D> {
             state.free_segment_count = state.free_segment_count.max(free_segment_count);
             if free_segment_count <= spare_segment_count {
                 drop(state);
-                self.mark_full(wants_spare);
+                self.mark_full(may_use_spare_segments);
                 return Ok(());
             }
             // Prefer a segment whose space is still allocated.
@@ -350,7 +369,7 @@ impl<D: Disk> Maintenance<D> {
                 state.next_order,
                 state.next_sequence,
                 free_segment_count,
-                wants_spare,
+                may_use_spare_segments,
             )
         };
         let header = SegmentHeader {
@@ -382,10 +401,10 @@ impl<D: Disk> Maintenance<D> {
                 if recycled_number.is_none() && shared.disk.list()?.contains(&name) {
                     shared.disk.remove(&name)?;
                 }
-                self.mark_full(wants_spare);
+                self.mark_full(may_use_spare_segments);
             }
             Err(error) => {
-                shared.space.lock().needs_spare |= wants_spare;
+                shared.space.lock().needs_spare |= may_use_spare_segments;
                 return Err(error);
             }
         }
@@ -399,14 +418,14 @@ impl<D: Disk> Maintenance<D> {
             return Ok(());
         }
         let disk = &self.shared.disk;
-        let (is_needed, newest_header) = {
+        let (is_journal_needed, newest_header) = {
             let state = self.shared.space.lock();
             (state.includes_headers_in_checkpoints, state.newest_header())
         };
         let Some(newest_header) = newest_header else {
             return Ok(());
         };
-        let can_create = is_needed && self.shared.has_space_for_index();
+        let can_create = is_journal_needed && self.shared.has_space_for_index();
         if !can_create && !generation_journal::exists(disk) {
             return Ok(());
         }
@@ -466,8 +485,8 @@ impl<D: Disk> Maintenance<D> {
     ) {
         let mut state = self.shared.space.lock();
         let was_released = state.released_segments.remove(&header.number);
-        let is_new = !state.start_generation(header) || was_released;
-        state.creatable_files -= u64::from(is_new).min(state.creatable_files);
+        let needs_new_space = !state.start_generation(header) || was_released;
+        state.creatable_files -= u64::from(needs_new_space).min(state.creatable_files);
         state.cache_file(header.number, Arc::clone(&head.file));
         state.next_head = Some(head);
         state.free_segment_count = free_segment_count;
@@ -549,15 +568,15 @@ fn is_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
     is_out_of_descriptors(error) || (is_unexplained && failure_duration < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// Returns the next range to zero, if fewer than `ahead_bytes` bytes are ready. The first step is
+/// Returns the next range to zero, if fewer than `ahead_bytes` bytes are ready. The first range is
 /// small, since the appender may be waiting for it.
 fn next_zeroing_task<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<MaintenanceTask> {
     let head = head.as_ref()?;
-    let goal_offset = head
+    let target_offset = head
         .end_offset
         .saturating_add(ahead_bytes)
         .min(head.limit_offset);
-    if head.zeroed_end >= goal_offset {
+    if head.zeroed_end >= target_offset {
         return None;
     }
     let max_step_bytes = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);
@@ -573,8 +592,8 @@ fn next_zeroing_task<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option
     );
     Some(MaintenanceTask::ZeroRange {
         segment_number: head.segment_number,
-        start: start_offset,
-        end: end_offset,
+        start_offset,
+        end_offset,
     })
 }
 

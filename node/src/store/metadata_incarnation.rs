@@ -1,6 +1,6 @@
-//! A disk's record of the metadata service as of the last query: the service's state mark (which
-//! changes when the service is restored or reinitialised), and each metadata group's applied log
-//! index.
+//! Records on each disk the state that the metadata service last reported: the service's state mark
+//! (which changes when the service is restored or reinitialised), and each metadata group's applied
+//! log index.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -25,7 +25,8 @@ const MAGIC: [u8; 8] = *b"10-4meta";
 const FORMAT_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 32;
 const GROUP_ENTRY_BYTES: usize = 16;
-/// Maximum number of groups in the file. Beyond that, the highest-numbered ones are dropped.
+/// Maximum number of groups in the file. If there are more, the highest-numbered groups are
+/// omitted.
 const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_ENTRY_BYTES;
 
 /// The state of the metadata service, as last seen by a disk.

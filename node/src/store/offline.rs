@@ -49,7 +49,7 @@ impl OfflineDiskStore {
             mut space,
             ..
         } = run_recovery()?;
-        // Check the index now, since there is no thread to rebuild it later.
+        // Verify the whole index now, since no maintenance thread is running to rebuild it later.
         if let Err(error) = index.read_all() {
             tracing::warn!(directory = %dir.display(), %error, "{REBUILD_MESSAGE}");
             drop(index.recreate()?);
@@ -86,8 +86,8 @@ impl OfflineDiskStore {
             .get(key)
             .map_err(|_| ShardError::Disk)?
             .ok_or(ShardError::NotFound)?;
-        let segment = self.segments.get(&row.segment).ok_or(ShardError::Damaged)?;
-        if row.sequence < segment.min_sequence {
+        let segment_header = self.segments.get(&row.segment).ok_or(ShardError::Damaged)?;
+        if row.sequence < segment_header.min_sequence {
             return Err(ShardError::NotFound);
         }
         let mut record = AlignedBuffer::zeroed(record_bytes(row.payload_bytes as usize));
@@ -102,7 +102,8 @@ impl OfflineDiskStore {
         read_result.map_err(|_| ShardError::Disk)?;
         let stamp = Stamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
-        let is_expected = (stamp.segment, stamp.sequence) == (segment.generation_id, row.sequence)
+        let is_expected_record = (stamp.segment, stamp.sequence)
+            == (segment_header.generation_id, row.sequence)
             && ShardKey::from(&header) == *key
             && header.disk == self.superblock_file.superblock.disk_id;
         let block_checksums = header
@@ -114,7 +115,7 @@ impl OfflineDiskStore {
         );
         let payload = record
             .get(payload_offset..payload_offset + payload_bytes)
-            .filter(|_| is_expected)
+            .filter(|_| is_expected_record)
             .ok_or(ShardError::Damaged)?;
         verify_blocks(payload, 0, &block_checksums).map_err(|_| ShardError::Damaged)?;
         Ok(payload.to_vec())

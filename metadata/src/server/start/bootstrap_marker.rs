@@ -1,10 +1,10 @@
 //! Bootstrap markers: files that record that the cluster was bootstrapped. They are kept outside
 //! the replicas' stores, because all stores may be lost at once.
 //!
-//! An unmounted disk looks like a new disk, so all replicas may start without knowing of the
-//! cluster. To prevent a second bootstrap, each member writes markers that contain the cluster id.
-//! A replica never bootstraps a cluster with that id while a marker exists. The `bootstrap` option
-//! thus takes effect only once, even if it is left in a replica's configuration.
+//! An unmounted disk looks like a new disk, so all replicas may start with empty stores and no
+//! record of the cluster. To prevent a second bootstrap, each member writes markers that contain
+//! the cluster id. A replica never bootstraps a cluster with that id while a marker exists. The
+//! `bootstrap` option thus takes effect only once, even if it is left in a replica's configuration.
 //!
 //! There is one marker next to the data directory and one next to the configuration file, since
 //! either location may be read-only or on the missing disk.
@@ -26,7 +26,7 @@ const PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// responded that they are empty.
 const REBOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Writes the markers to all writable locations once this replica belongs to a cluster.
+/// Waits until this replica belongs to a cluster, then writes a marker to each writable location.
 pub(in crate::server) async fn write_when_bootstrapped(
     core: Arc<ReplicaCore>,
     config: MetadataServerConfig,
@@ -49,14 +49,14 @@ pub(in crate::server) async fn write_when_bootstrapped(
     }
 }
 
-fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
+fn write_markers(paths: &[PathBuf], cluster_id: ClusterId) {
     let try_write = |path: &PathBuf| {
         let is_already_written =
-            fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster));
+            fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster_id));
         let result = if is_already_written {
             Ok(())
         } else {
-            write_marker(path, cluster)
+            write_marker(path, cluster_id)
         };
         result
             .inspect_err(|error| {
@@ -84,8 +84,7 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !existing_markers(config).is_empty()
 }
 
-/// Why this replica's store is empty although the cluster exists, in the cases where the store was
-/// not lost.
+/// A harmless explanation for an empty store in an existing cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreOutcome {
     /// The cluster has just been bootstrapped with this replica as a member.
@@ -150,8 +149,8 @@ pub(in crate::server) async fn resolve_empty_store(
 
 /// Resolves once this replica is a member of the cluster.
 async fn wait_until_member(core: &ReplicaCore) {
-    let mut metrics = core.cluster_group().raft.metrics();
-    let membership_wait = metrics.wait_for(|current_metrics| {
+    let mut metrics_receiver = core.cluster_group().raft.metrics();
+    let membership_wait = metrics_receiver.wait_for(|current_metrics| {
         current_metrics
             .membership_config
             .membership()
@@ -163,9 +162,9 @@ async fn wait_until_member(core: &ReplicaCore) {
     }
 }
 
-/// Rejects a bootstrap without a root user, since none could be added later. If a marker exists,
-/// the cluster already has its root user, even if this replica has not applied the entry that
-/// created the user.
+/// Rejects a bootstrap that has no root user, since a root user cannot be added later. If a marker
+/// exists, the cluster already has its root user, even if this replica has not applied the entry
+/// that created the user.
 pub(in crate::server) fn require_root_user(
     config: &MetadataServerConfig,
 ) -> Result<(), StartError> {
@@ -177,7 +176,7 @@ pub(in crate::server) fn require_root_user(
     }
 }
 
-/// Returns the paths that may hold a marker for this cluster.
+/// Returns the configured marker paths at which a file counts as a marker for this cluster.
 fn existing_markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
     config
         .bootstrap_markers
@@ -188,20 +187,20 @@ fn existing_markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
 }
 
 /// Returns whether `path` may be a marker. Unreadable and partially written files count as markers.
-fn may_be_marker(path: &Path, cluster: ClusterId) -> bool {
+fn may_be_marker(path: &Path, cluster_id: ClusterId) -> bool {
     match fs::read(path) {
-        Ok(contents) => marker_text(cluster).as_bytes().starts_with(&contents),
+        Ok(contents) => marker_text(cluster_id).as_bytes().starts_with(&contents),
         Err(error) => error.kind() != ErrorKind::NotFound,
     }
 }
 
-fn marker_text(cluster: ClusterId) -> String {
-    format!("{cluster}\n")
+fn marker_text(cluster_id: ClusterId) -> String {
+    format!("{cluster_id}\n")
 }
 
-fn write_marker(path: &Path, cluster: ClusterId) -> io::Result<()> {
+fn write_marker(path: &Path, cluster_id: ClusterId) -> io::Result<()> {
     let mut file = File::create(path)?;
-    file.write_all(marker_text(cluster).as_bytes())?;
+    file.write_all(marker_text(cluster_id).as_bytes())?;
     file.sync_all()?;
     let dir = path
         .parent()

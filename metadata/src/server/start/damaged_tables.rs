@@ -30,10 +30,10 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
 /// time.
-const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Maximum random delay before the replica stops again, if the last start failed to fetch the
-/// tables. The fetch may have failed because the other replicas were restarting with damage too, or
-/// because the disk is full.
+const QUORUM_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// If the tables are still damaged after startup, the replica waits a random time, up to this long,
+/// before it stops to fetch them again. The fetch may have failed because the other replicas were
+/// restarting with damage too, or because the disk is full.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;
@@ -41,18 +41,18 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 /// Watches for damaged tables, and then stops this replica as soon as the others have a majority
 /// without it.
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
-    let random_pause =
+    let sleep_random_duration =
         |max_pause| tokio::time::sleep(rand::random_range(Duration::ZERO..max_pause).scaled());
     let mut log_limiter = LogLimiter::default();
     if first_damaged_group(&core).is_some() {
-        random_pause(RESTART_DELAY_MAX).await;
+        sleep_random_duration(RESTART_DELAY_MAX).await;
     }
     loop {
         tokio::time::sleep(MONITOR_INTERVAL.scaled()).await;
         let Some((group, reason)) = first_damaged_group(&core) else {
             continue;
         };
-        let quorum_problem = match peers_client(
+        let quorum_problem = match new_client_for_peers(
             core.hello.cluster,
             &core.identity.key,
             core.other_peers.clone(),
@@ -84,7 +84,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                  {DAMAGED_TABLES_HELP}"
             );
         }
-        random_pause(POLL_INTERVAL_MAX).await;
+        sleep_random_duration(QUORUM_CHECK_INTERVAL_MAX).await;
     }
 }
 
@@ -100,14 +100,16 @@ pub(in crate::server) fn explain_failure(core: &ReplicaCore, reason: String) -> 
     let Some((group, damage)) = first_damaged_group(core) else {
         return reason;
     };
-    let help = match core.peers.len() {
+    let recovery_advice = match core.peers.len() {
         1 => DAMAGED_TABLES_HELP,
         _ => {
             "The replica will fetch them from the other replicas when it restarts, once a majority is \
              reachable"
         }
     };
-    format!("the tables of metadata group {group} are damaged ({damage}). {help}. {reason}")
+    format!(
+        "the tables of metadata group {group} are damaged ({damage}). {recovery_advice}. {reason}"
+    )
 }
 
 /// Replaces a group's local tables with a copy from its leader.
@@ -116,7 +118,7 @@ pub(in crate::server) async fn fetch_from_peers(
     group: MetaGroupId,
 ) -> Result<(), TableError> {
     let unavailable_error = |reason: &dyn Display| TableError::Store(reason.to_string());
-    let metadata = peers_client(config.cluster, &config.cluster_key, config.other_peers())
+    let metadata = new_client_for_peers(config.cluster, &config.cluster_key, config.other_peers())
         .ok_or_else(|| unavailable_error(&"the cluster has no other replica"))?;
     let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
@@ -134,7 +136,11 @@ pub(in crate::server) async fn fetch_from_peers(
 }
 
 /// Returns a client for `peers`, or `None` if there are none.
-fn peers_client(cluster: ClusterId, key: &ClusterKey, peers: Vec<HostPort>) -> Option<Metadata> {
+fn new_client_for_peers(
+    cluster: ClusterId,
+    key: &ClusterKey,
+    peers: Vec<HostPort>,
+) -> Option<Metadata> {
     let config = MetadataConfig::new(cluster, key.clone(), peers);
     (!config.peers.is_empty()).then(|| Metadata::unconnected(&config))
 }
@@ -149,20 +155,20 @@ async fn install_export(
         "replacing this replica's damaged tables with a copy from another replica"
     );
     let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    let dir = tables_dir(&config.dir, group.0);
+    let group_tables_dir = tables_dir(&config.dir, group.0);
     let install_task = tokio::task::spawn_blocking(move || {
         FjallStore::replace(
-            &dir,
+            &group_tables_dir,
             &mut *SnapshotStream::from_chunks(chunk_receiver).into_reader()?,
         )
     });
     while let Some(chunk) = export.next_chunk().await.transpose() {
-        let has_failed = chunk.is_err();
+        let has_fetch_failed = chunk.is_err();
         let chunk = chunk
             .map(Bytes::from)
             .map_err(|error| io::Error::other(error.to_string()));
-        // If the channel is closed, the installer's result has the reason.
-        if chunk_sender.send(chunk).await.is_err() || has_failed {
+        // A closed channel means that `install_task` has failed. Its error is returned below.
+        if chunk_sender.send(chunk).await.is_err() || has_fetch_failed {
             break;
         }
     }
@@ -208,7 +214,7 @@ mod tests {
         server.shutdown().await;
         let tables_path = dir.path().join("1/group-1");
         FjallStore::replace(&tables_path, &mut &snapshot[..]).unwrap();
-        // Corrupt the keyspace of small state rows, which every command reads.
+        // Corrupt the keyspace that holds the group's own state, which every command reads.
         let state_tables_dir = tables_path.join("gen-2/keyspaces/2/tables");
         let table_file_path = std::fs::read_dir(&state_tables_dir)
             .unwrap()
@@ -227,11 +233,13 @@ mod tests {
             let result = server.core.group(1).unwrap().state_machine.digest();
             assert!(result.is_err(), "{result:?}");
             assert!(super::first_damaged_group(&server.core).is_some());
-            // The replica serves what is readable until it must write to the table.
+            // The replica keeps serving readable data, and fails only when it must write to the
+            // damaged table.
             let fatal_error =
                 timeout(3 * super::MONITOR_INTERVAL, server.wait_for_fatal_error()).await;
-            let reason = fatal_error
-                .unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));
+            let reason = fatal_error.unwrap_or_else(|_| {
+                super::explain_failure(&server.core, "the replica stopped".to_owned())
+            });
             assert!(
                 reason.contains("metadata group mg1") && reason.contains("restore-metadata"),
                 "{reason}"

@@ -26,9 +26,9 @@ pub(in crate::server) struct ReplicaDirectory {
 pub(in crate::server) struct OpenGroup {
     pub(in crate::server) group: MetaGroupId,
     pub(in crate::server) log: LogStore,
-    pub(in crate::server) machine: StateMachine,
+    pub(in crate::server) state_machine: StateMachine,
     /// The last entry applied to the tables.
-    pub(in crate::server) applied: Option<LogId>,
+    pub(in crate::server) last_applied: Option<LogId>,
 }
 
 impl ReplicaDirectory {
@@ -72,23 +72,23 @@ impl ReplicaDirectory {
         let group_numbers: Vec<u16> = (0..=identity.index_groups)
             .chain(split_groups.copied())
             .collect();
-        // A group with a departure record has left, unless it has since moved back, in which case
-        // it has tables or a log. A log alone counts as hosting the group, because the replica may
-        // have acknowledged entries in it.
-        let has_left = |group: &u16| {
+        // A departure record means that the group has moved off this replica. If the cleanup
+        // finished but the group has tables or a log again, it has moved back. A log alone counts
+        // as hosting the group, because the replica may have acknowledged entries in it.
+        let has_moved_away = |group: &u16| {
             let Some(log_state) = log_states.get(group) else {
                 return false;
             };
-            let is_empty = || {
+            let has_no_local_data = || {
                 let has_log = log_state.last_log_id.is_some() || log_state.last_purged.is_some();
                 !has_log && !tables_dir(dir, *group).exists()
             };
             log_state
                 .departure
-                .is_some_and(|departure| !departure.is_cleaned_up || is_empty())
+                .is_some_and(|departure| !departure.is_cleaned_up || has_no_local_data())
         };
         let (departed_groups, hosted_groups): (BTreeSet<u16>, BTreeSet<u16>) =
-            group_numbers.into_iter().partition(has_left);
+            group_numbers.into_iter().partition(has_moved_away);
         for group in hosted_groups.into_iter().map(MetaGroupId) {
             let log_state = log_states.remove(&group.0).unwrap_or_default();
             let damaged_tables_error = |reason| StartError::DamagedTables {
@@ -96,9 +96,9 @@ impl ReplicaDirectory {
                 dir: dir.to_owned(),
                 reason,
             };
-            let result = open_state_machine(group, &database, dir, log_state.last_purged);
+            let open_result = open_state_machine(group, &database, dir, log_state.last_purged);
             let (state_machine, last_applied) =
-                result.map_err(|error| match error {
+                open_result.map_err(|error| match error {
                     StartError::Table(
                         TableError::Damaged(reason) | TableError::Corrupt(reason),
                     ) if group.0 > 0 => damaged_tables_error(reason),
@@ -115,8 +115,8 @@ impl ReplicaDirectory {
             groups.push(OpenGroup {
                 group,
                 log,
-                machine: state_machine,
-                applied: last_applied,
+                state_machine,
+                last_applied,
             });
         }
         Ok(Self {
@@ -129,8 +129,8 @@ impl ReplicaDirectory {
     }
 }
 
-/// Opens a group's state machine, and checks that no log entry after its last applied one has been
-/// purged. Also returns the id of the last applied entry. Blocks.
+/// Opens a group's state machine, and checks that the log still holds every entry that has not been
+/// applied. Also returns the id of the last applied entry. Blocks.
 fn open_state_machine(
     group: MetaGroupId,
     database: &Arc<Database>,

@@ -10,7 +10,8 @@ use thiserror::Error;
 
 /// Advice for when no other replica can supply a copy of damaged tables.
 pub(super) const DAMAGED_TABLES_HELP: &str = "Start the other replicas, so that this one can fetch the tables from them. If there are \
-     none, put back an intact copy of its directory, or restore the metadata from a backup \
+     none, restore an intact copy of this replica's directory, or restore the metadata from a \
+     backup \
      (`tenfour admin restore-metadata`)";
 
 /// Failure to start a replica.
@@ -71,17 +72,18 @@ pub enum StartError {
     /// Bootstrap was requested without a root user.
     #[error(
         "`bootstrap = true` requires `credentials_file`, or the cluster would never have a root \
-         user: name a file with the root `access_key` and `secret_key`, or remove `bootstrap` if \
+         user: set it to a file that contains the root user's `access_key` and `secret_key`, or \
+         remove `bootstrap` if \
          the cluster already exists"
     )]
     NoRootUser,
-    /// The id belongs to a member, but its store is missing.
+    /// This replica's id belongs to a cluster member, but its store is missing.
     #[error(
         "replica {id} is a member of the cluster, but this directory is empty: its store was \
          lost. If the store cannot be recovered, {REJOIN_HELP}"
     )]
     LostStore { id: u64 },
-    /// Startup needs other replicas that are unreachable.
+    /// Startup cannot proceed without other replicas, which are unreachable.
     #[error("{0}")]
     PeersUnreachable(String),
     /// The cluster's stores may contain data that this version cannot read.
@@ -109,8 +111,8 @@ impl StartError {
     }
 
     /// Returns whether the replica's store is missing or damaged, in which case the replica must
-    /// not rejoin under its old id. For a replica configured as part of an existing cluster, an
-    /// empty store counts as lost.
+    /// not rejoin under its old id. `ClusterExists` counts too: the replica's store is empty
+    /// although its peers belong to a cluster.
     pub(super) fn is_store_lost(&self) -> bool {
         match self {
             Self::LostStore { .. }

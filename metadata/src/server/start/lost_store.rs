@@ -16,15 +16,15 @@ pub(super) enum EmptyStorePolicy {
     /// The store is lost if the id belongs to a member; otherwise this is a new replica, which an
     /// operator must add.
     LostIfMember,
-    /// Always lost: the replica is assumed to have been a member.
+    /// The store always counts as lost, because the replica is assumed to have been a member.
     AlwaysLost,
     /// The loss is already known, and this is the replacement replica.
     Replacement,
 }
 
 /// Fails if the store is empty but its replica id belongs to a member. If the peers do not respond
-/// in time, startup proceeds and the check continues in the background. That is safe, because the
-/// peers would reject this incarnation anyway.
+/// in time, startup proceeds and the check continues in the background. That is safe, because if
+/// the store was lost, the peers reject this replica's new store incarnation anyway.
 pub(super) async fn check_for_lost_store(
     core: &Arc<ReplicaCore>,
     policy: EmptyStorePolicy,
@@ -51,8 +51,8 @@ async fn retry_lost_store_check(core: Arc<ReplicaCore>, policy: EmptyStorePolicy
     }
 }
 
-/// Returns whether a peer knows this replica's id with another incarnation, or `None` if that
-/// cannot be determined yet. Returns `Some(false)` without asking the peers once the local
+/// Returns whether a peer lists this replica's id with a different store incarnation, or `None` if
+/// that cannot be determined yet. Returns `Some(false)` without asking the peers once the local
 /// membership includes this replica.
 pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy) -> Option<bool> {
     if core.member(core.id).is_some() {
@@ -80,8 +80,8 @@ pub(super) enum PeerVerdict {
     NoCluster,
 }
 
-/// Waits until a peer knows this id, or all peers have responded. Once a peer reports a cluster,
-/// waits at most `grace_period` for each further response.
+/// Waits until a peer lists this replica's id as a member, or all peers have responded. Once a peer
+/// reports a cluster, waits at most `grace_period` for each further response.
 pub(super) async fn query_peers(
     core: &ReplicaCore,
     policy: EmptyStorePolicy,
@@ -93,8 +93,10 @@ pub(super) async fn query_peers(
         .iter()
         .map(|address| wait_for_greeting(&core.identity, address))
         .collect();
-    let (mut verdict, mut timeout) = (PeerVerdict::NoCluster, Duration::MAX);
-    while let Ok(Some(greeting)) = tokio::time::timeout(timeout, greeting_futures.next()).await {
+    let (mut verdict, mut response_timeout) = (PeerVerdict::NoCluster, Duration::MAX);
+    while let Ok(Some(greeting)) =
+        tokio::time::timeout(response_timeout, greeting_futures.next()).await
+    {
         if let Some((_, incarnation)) = greeting
             .members
             .iter()
@@ -111,7 +113,7 @@ pub(super) async fn query_peers(
             if policy == EmptyStorePolicy::AlwaysLost {
                 return PeerVerdict::OtherIncarnation;
             }
-            (verdict, timeout) = (PeerVerdict::NotMember, grace_period);
+            (verdict, response_timeout) = (PeerVerdict::NotMember, grace_period);
         }
     }
     verdict

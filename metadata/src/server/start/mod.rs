@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use tenfour_metadata_client::api::ClusterQuery;
 use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
-use tenfour_metadata_client::net::{Hello, Identity as Introduction, Role};
+use tenfour_metadata_client::net::{Hello, Identity as LinkIdentity, Role};
 use tenfour_types::bugs::{self, RAFT_PANIC_FILE};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 use tenfour_types::{Level, MetaGroupId, Scaled};
@@ -71,7 +71,7 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
 }
 
 /// Starts the replica, replacing damaged tables with copies from other replicas. If no copy is
-/// available, it serves what is still readable.
+/// available, the replica starts anyway and serves the data that is still readable.
 async fn start_with_table_repair(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,
@@ -135,12 +135,12 @@ async fn start_once(
     let cluster_group = open_groups
         .first()
         .ok_or_else(|| io::Error::other("the replica's directory contains no metadata groups"))?;
-    let (machine, is_bootstrapped) = (
-        cluster_group.machine.clone(),
+    let (state_machine, is_bootstrapped) = (
+        cluster_group.state_machine.clone(),
         cluster_group.log.is_initialised(),
     );
     let (cluster_feature_level, max_level) = (
-        machine.read(|table, _| cluster_level(table))?,
+        state_machine.read(|table, _| cluster_level(table))?,
         Level::process_max(),
     );
     if cluster_feature_level > max_level {
@@ -152,7 +152,7 @@ async fn start_once(
     for group in &mut open_groups {
         group
             .log
-            .truncate_conflicts(group.applied)
+            .truncate_conflicts(group.last_applied)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
     }
@@ -163,12 +163,12 @@ async fn start_once(
             incarnation: identity.incarnation,
         },
     );
-    let link_identity = Introduction::new(config.cluster_key.clone(), hello.clone());
+    let link_identity = LinkIdentity::new(config.cluster_key.clone(), hello.clone());
     let mut other_peers = config.peers.clone();
     other_peers.remove(&config.id);
     let links = Arc::new(PeerLinks::new(link_identity.clone(), other_peers));
     let cluster = Arc::new(Cluster::new(
-        machine,
+        state_machine,
         config.node_suspect_after.scaled(),
         config.node_out_after.map(Scaled::scaled),
     ));
@@ -180,8 +180,8 @@ async fn start_once(
             },
         )
     };
-    // The factory keeps group 0's tables open, so it must be dropped if the start fails.
-    let factory = Arc::new(GroupFactory {
+    // The factory keeps group 0's tables open, so the factory must be dropped if startup fails.
+    let group_factory = Arc::new(GroupFactory {
         replica: config.id,
         timing: config.timing,
         log_retained_entries: config.log_retained_entries,
@@ -196,13 +196,13 @@ async fn start_once(
     for OpenGroup {
         group,
         log,
-        machine,
+        state_machine,
         ..
     } in open_groups
     {
         started_groups.push(
-            factory
-                .start(group, log, machine)
+            group_factory
+                .start(group, log, state_machine)
                 .await
                 .map_err(|error| StartError::Raft(error.to_string()))?,
         );
@@ -291,11 +291,14 @@ async fn start_once(
     ));
     tasks.spawn(supervise(
         "split follower",
-        Box::pin(splits::follow(Arc::clone(&core), Arc::clone(&factory))),
+        Box::pin(splits::follow(
+            Arc::clone(&core),
+            Arc::clone(&group_factory),
+        )),
     ));
     tasks.spawn(supervise(
         "group host",
-        Box::pin(locations::host(Arc::clone(&core), factory)),
+        Box::pin(locations::host(Arc::clone(&core), group_factory)),
     ));
     tasks.spawn(supervise(
         "group mover",
@@ -328,18 +331,18 @@ async fn start_once(
 }
 
 fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
-    let config_error = |text: &str| Err(StartError::Config(text.to_owned()));
+    let config_error = |message: &str| Err(StartError::Config(message.to_owned()));
     if config.id == 0 {
         return config_error("the replica id must be at least 1");
     }
     if !config.peers.contains_key(&config.id) {
-        return config_error("the peers must include the replica itself");
+        return config_error("the list of peers must include this replica's own id");
     }
     if !(1..=INDEX_GROUPS_MAX).contains(&config.index_group_count) {
         return config_error("the number of metadata groups for objects must be between 1 and 64");
     }
-    let root_key_len = config.root_user.as_ref().map(|user| user.access_key.len());
-    if root_key_len.is_some_and(|len| !(1..=ACCESS_KEY_BYTES_MAX).contains(&len)) {
+    let root_access_key_len = config.root_user.as_ref().map(|user| user.access_key.len());
+    if root_access_key_len.is_some_and(|len| !(1..=ACCESS_KEY_BYTES_MAX).contains(&len)) {
         return config_error("the root user's access key must be 1 to 128 bytes long");
     }
     Ok(())
@@ -358,7 +361,7 @@ async fn monitor_groups(
     let mut joint_consensus_monitor = JointConsensusMonitor::default();
     let mut ticks = tokio::time::interval(MONITOR_INTERVAL.scaled());
     loop {
-        let failure = tokio::select! {
+        let failure_reason = tokio::select! {
             reason = writer_failure.wait() => Some(reason.to_string()),
             _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
@@ -368,7 +371,7 @@ async fn monitor_groups(
             .check_dir_exists()
             .err()
             .map(|error| error.to_string());
-        if let Some(reason) = dir_error.or(failure) {
+        if let Some(reason) = dir_error.or(failure_reason) {
             return core.fail(damaged_tables::explain_failure(&core, reason));
         }
         if bugs::COMPILED_IN && std::fs::remove_file(dir.join(RAFT_PANIC_FILE)).is_ok() {

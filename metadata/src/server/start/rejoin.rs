@@ -1,5 +1,5 @@
-//! Rejoins the cluster after the replica's store was lost or damaged. The replica returns under a
-//! new id and with an empty directory. It is a learner until it has caught up.
+//! Rejoins the cluster after the replica's store was lost or damaged. The replica rejoins under a
+//! new id, with an empty directory. It is a learner until it has caught up.
 //!
 //! The lost store's votes and acknowledgements are unknown, so the old id is never reused. The
 //! other replicas add the new replica and remove the old one. As long as the other replicas form a
@@ -28,7 +28,7 @@ use tenfour_types::{MetaGroupId, Scaled};
 
 /// Subdirectory for the remains of a lost store.
 const LOST_DIR: &str = "lost";
-/// File that records the configured id of a replica that has rejoined under a new one.
+/// After a replica has rejoined under a new id, this file records the id in its configuration.
 const CONFIGURED_ID_FILE: &str = "configured-id";
 /// How long to wait for a majority of the other replicas. After that, the start fails and should be
 /// retried.
@@ -66,12 +66,12 @@ pub(in crate::server) async fn reset_with_new_id(
 }
 
 /// If the replica has rejoined under a new id, switches `config` to the id stored in its directory.
-/// Returns whether it did.
+/// Returns whether the id was switched.
 ///
 /// Without `replace_lost`, the id is adopted only if the directory records this replica's
 /// configured id, and the configuration does not assign the stored id to another peer. A directory
 /// whose id is not adopted is rejected later in startup. Earlier versions did not record the
-/// configured id; with `replace_lost`, it is written now.
+/// configured id; if it is missing and `replace_lost` is set, this function records it.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let stored_identity = Identity::read_unchecked(&config.dir)
         .filter(|stored_identity| stored_identity.cluster == config.cluster);
@@ -81,19 +81,21 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
     else {
         return false;
     };
-    let (recorded_id, is_other_peer) = (
+    let (recorded_configured_id, is_id_of_other_peer) = (
         read_configured_id(&config.dir),
         config.peers.contains_key(&stored_id),
     );
-    let is_own_directory = match recorded_id {
-        Some(recorded_id) => recorded_id == config.id && (config.replace_lost || !is_other_peer),
+    let is_own_directory = match recorded_configured_id {
+        Some(recorded_configured_id) => {
+            recorded_configured_id == config.id && (config.replace_lost || !is_id_of_other_peer)
+        }
         None => config.replace_lost,
     };
     if !is_own_directory {
         return false;
     }
-    if recorded_id.is_none()
-        && !is_other_peer
+    if recorded_configured_id.is_none()
+        && !is_id_of_other_peer
         && let Err(error) = write_configured_id(&config.dir, config.id)
     {
         tracing::warn!(
@@ -129,8 +131,8 @@ fn set_replica_id(config: &mut MetadataServerConfig, id: u64) {
     }
 }
 
-/// Waits until every group has a majority without this replica, and returns an id above all known
-/// ones.
+/// Waits until every group has a majority without this replica, and returns a replica id that is
+/// higher than any known id.
 async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: config.cluster,
@@ -215,8 +217,8 @@ fn move_aside(dir: &Path) -> io::Result<()> {
 }
 
 fn is_known_group(core: &ReplicaCore, group: MetaGroupId) -> bool {
-    let is_known = |view: Arc<ClusterView>| view.overview.index_groups.contains(&group);
-    core.group(group.0).is_some() || core.cluster.local_view().is_ok_and(is_known)
+    let is_listed_in_view = |view: Arc<ClusterView>| view.overview.index_groups.contains(&group);
+    core.group(group.0).is_some() || core.cluster.local_view().is_ok_and(is_listed_in_view)
 }
 
 /// Asks every group to admit this replica in place of the lost member that had the same address.
@@ -234,10 +236,10 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
             .collect(),
         timeout: ADMISSION_TIMEOUT,
     });
-    let mut next_group = 0;
-    // Group 0 comes first, since it knows which groups were created by splits.
+    let mut next_group_number = 0;
+    // Rejoin group 0 first, since it lists the groups that were created by splits.
     while let Some(group) =
-        Some(MetaGroupId(next_group)).filter(|group| is_known_group(&core, *group))
+        Some(MetaGroupId(next_group_number)).filter(|group| is_known_group(&core, *group))
     {
         let mut last_logged_reason = String::new();
         loop {
@@ -259,7 +261,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
             }
             tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;
         }
-        next_group += 1;
+        next_group_number += 1;
     }
     tracing::info!(
         id = core.id,
@@ -287,7 +289,7 @@ mod tests {
         };
         let quorum_problem_with = |group_1_voters: &[u64]| {
             let groups = vec![group_status(0, &[1, 2, 3]), group_status(1, group_1_voters)];
-            let replica_status = |replica| {
+            let address_and_status = |replica| {
                 (
                     ([127, 0, 0, 1], 9).into(),
                     ReplicaStatus {
@@ -297,7 +299,7 @@ mod tests {
                 )
             };
             describe_missing_quorum(&MetadataStatus {
-                replicas: [1, 2].map(replica_status).into(),
+                replicas: [1, 2].map(address_and_status).into(),
                 unreachable: Vec::new(),
             })
         };
@@ -315,21 +317,21 @@ mod tests {
         move_aside(&data_dir).unwrap();
         assert!(
             !data_dir.join(LOST_DIR).exists(),
-            "there was nothing to move"
+            "`lost/` should not be created when there is nothing to move"
         );
-        for generation in ["first", "second"] {
+        for file_contents in ["first", "second"] {
             fs::create_dir(data_dir.join("log")).unwrap();
-            fs::write(data_dir.join("log/db"), generation).unwrap();
-            fs::write(data_dir.join("identity"), generation).unwrap();
+            fs::write(data_dir.join("log/db"), file_contents).unwrap();
+            fs::write(data_dir.join("identity"), file_contents).unwrap();
             move_aside(&data_dir).unwrap();
             assert_eq!(fs::read_dir(&data_dir).unwrap().count(), 1);
             assert_eq!(
                 fs::read_to_string(data_dir.join("lost/log/db")).unwrap(),
-                generation
+                file_contents
             );
             assert_eq!(
                 fs::read_to_string(data_dir.join("lost/identity")).unwrap(),
-                generation
+                file_contents
             );
         }
     }

@@ -3,8 +3,8 @@
 //!
 //! Invariant: the gap (the unindexed range of the log) shrinks only by applying a batch that was
 //! scanned for that exact gap. Comparing the gap's bounds is not enough: if the index is damaged
-//! during the scan, its rebuild restarts, and the new gap may have the same bounds. So the index's
-//! generation is compared as well.
+//! during the scan, its rebuild restarts, and the new gap may have the same bounds. So
+//! `Index::generation`, which changes with every rebuild, is compared as well.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -81,11 +81,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 }
 
-/// Returns whether `copy` was written after the end of the gap.
-fn was_written_after_gap<F>(state: &State<F>, gap: &Gap, copy: &IndexRow) -> bool {
+/// Returns whether the record at `row` was written after the end of the gap.
+fn was_written_after_gap<F>(state: &State<F>, gap: &Gap, row: &IndexRow) -> bool {
     let segment_order = state
         .segments
-        .get(&copy.segment)
+        .get(&row.segment)
         .map_or(0, |segment| segment.header.order);
-    (segment_order, copy.offset) >= (gap.last_order, gap.end_offset)
+    (segment_order, row.offset) >= (gap.last_order, gap.end_offset)
 }

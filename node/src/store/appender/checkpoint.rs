@@ -8,7 +8,7 @@ use crate::store::record::RecordMemory;
 use crate::store::space::State;
 use std::time::{Duration, Instant};
 
-/// Maximum number of segments between checkpoints.
+/// A checkpoint is due once this many segments have been started since the last one.
 const SEGMENTS_BETWEEN_CHECKPOINTS_MAX: u64 = 16;
 /// Interval at which a waiting appender requests another checkpoint, since the checkpoint in
 /// progress may not reach the log position that the appender needs.
@@ -19,7 +19,7 @@ const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn checkpoint_if_due(&self) {
-        let row_count = self.shared.index.recent_row_count();
+        let recent_row_count = self.shared.index.recent_row_count();
         let segments_since_checkpoint = {
             let state = self.shared.space.lock();
             state
@@ -27,13 +27,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 .order
                 .saturating_sub(state.checkpointed_order)
         };
-        if row_count < ROWS_BEFORE_CHECKPOINT
+        if recent_row_count < ROWS_BEFORE_CHECKPOINT
             && segments_since_checkpoint < SEGMENTS_BETWEEN_CHECKPOINTS_MAX
         {
             return;
         }
         self.start_checkpoint();
-        if row_count >= ROWS_IN_MEMORY_MAX {
+        if recent_row_count >= ROWS_IN_MEMORY_MAX {
             self.checkpoint_until_below_row_limit();
         }
     }
@@ -66,7 +66,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         state.pending_checkpoint.is_some()
     }
 
-    /// Checkpoints the whole log, waiting for an earlier checkpoint if necessary.
+    /// Starts a checkpoint that covers the whole log. If an earlier checkpoint is being written,
+    /// waits for it first.
     pub(super) fn start_final_checkpoint(&self) {
         let started_at = Instant::now();
         while !self.try_start_checkpoint() && started_at.elapsed() < FINAL_CHECKPOINT_TIMEOUT {
@@ -89,8 +90,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// Waits until a durable checkpoint covers the current log position, then lets the maintenance
     /// thread search for free space again.
     pub(super) fn checkpoint_and_wait(&self) {
-        let order = self.shared.space.lock().position().order;
-        self.checkpoint_until(|state| state.checkpointed_order >= order);
+        let current_order = self.shared.space.lock().position().order;
+        self.checkpoint_until(|state| state.checkpointed_order >= current_order);
         self.shared.space.lock().clear_full();
     }
 
@@ -98,11 +99,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.checkpoint_until(|_| self.shared.index.recent_row_count() < ROWS_IN_MEMORY_MAX);
     }
 
-    fn checkpoint_until(&self, condition: impl Fn(&State<D::File>) -> bool) {
+    fn checkpoint_until(&self, is_done: impl Fn(&State<D::File>) -> bool) {
         loop {
             self.start_checkpoint();
             let mut state = self.shared.space.lock();
-            if condition(&state) || !self.can_checkpoint(&state) {
+            if is_done(&state) || !self.can_checkpoint(&state) {
                 return;
             }
             self.shared

@@ -3,8 +3,8 @@
 //!
 //! Each step has its own type: a [`Batch`] is in memory, a [`WrittenBatch`] is written, a
 //! [`FlushedBatch`] is synced, and a [`ConfirmedBatch`] is durable. A successful response requires
-//! a [`Durable`], which a batch yields only after [`FlushedBatch::confirm`]. Code that acknowledges
-//! too early therefore does not compile.
+//! a [`Durable`] token, which is available only after [`FlushedBatch::confirm`]. Code that
+//! acknowledges too early therefore does not compile.
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
@@ -32,7 +32,7 @@ pub struct StoreOutcome<M> {
 /// Receives the outcome of a shard write. The callback runs once, on a storage thread, so it must
 /// only forward the outcome.
 pub type StoreCallback<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
-/// Like [`StoreCallback`], for deletions.
+/// Receives the outcome of a deletion, under the same rules as [`StoreCallback`].
 pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
 
 /// Records that will be written and flushed together.
@@ -40,7 +40,7 @@ pub(in crate::store) struct Batch<F, M> {
     pub(in crate::store) position: Option<BatchPosition<F>>,
     records: Vec<PendingWrite<M>>,
     keys: HashSet<ShardKey>,
-    /// Writes of shards that are already durable, or already in `writes`.
+    /// Writes of shards that are already durable, or already in `records`.
     duplicates: Vec<(M, StoreCallback<M>)>,
     bytes: usize,
 }
@@ -122,16 +122,16 @@ impl<F, M: RecordMemory> Batch<F, M> {
         let Some(position) = &self.position else {
             return Ok(WrittenBatch(self));
         };
-        let parts: Vec<&[u8]> = self
+        let record_buffers: Vec<&[u8]> = self
             .records
             .iter()
-            .map(|write| write.record.bytes())
+            .map(|pending_write| pending_write.record.bytes())
             .collect();
-        let timing = &shared.health.timers;
-        let write_result = timing
+        let io_timers = &shared.health.timers;
+        let write_result = io_timers
             .writes
-            .time(|| engine.write(&position.file, u64::from(position.offset), &parts));
-        match timing.count_errors(write_result) {
+            .time(|| engine.write(&position.file, u64::from(position.offset), &record_buffers));
+        match io_timers.count_errors(write_result) {
             Ok(()) => Ok(WrittenBatch(self)),
             // ENOSPC is fatal like any other error here, since the segment's space was already
             // allocated.
@@ -143,12 +143,12 @@ impl<F, M: RecordMemory> Batch<F, M> {
     }
 
     pub(in crate::store) fn fail(self, error: ShardError) -> FailedBatch<M> {
-        let records = self
+        let record_callbacks = self
             .records
             .into_iter()
-            .map(|write| (write.record.into_memory(), write.callback));
+            .map(|pending_write| (pending_write.record.into_memory(), pending_write.callback));
         FailedBatch {
-            callbacks: records.chain(self.duplicates).collect(),
+            callbacks: record_callbacks.chain(self.duplicates).collect(),
             error,
         }
     }
@@ -192,15 +192,20 @@ impl<F, M: RecordMemory> FlushedBatch<F, M> {
         if shared.health.is_poisoned() {
             return Err(self.0.fail(ShardError::DiskOut));
         }
-        let index_updates = self.0.records.iter().map(|write| write.update).collect();
-        let records = self
+        let index_updates = self
+            .0
+            .records
+            .iter()
+            .map(|pending_write| pending_write.update)
+            .collect();
+        let record_callbacks = self
             .0
             .records
             .into_iter()
-            .map(|write| (write.record.into_memory(), write.callback));
+            .map(|pending_write| (pending_write.record.into_memory(), pending_write.callback));
         Ok(ConfirmedBatch {
             index_updates,
-            callbacks: records.chain(self.0.duplicates).collect(),
+            callbacks: record_callbacks.chain(self.0.duplicates).collect(),
         })
     }
 }
@@ -248,11 +253,11 @@ pub(in crate::store) fn write_durably<D: Disk>(
     records: &[&[u8]],
     operation: &str,
 ) -> Result<Durable, ShardError> {
-    let timing = &shared.health.timers;
-    let write_result = timing
+    let io_timers = &shared.health.timers;
+    let write_result = io_timers
         .writes
         .time(|| engine.write(&position.file, u64::from(position.offset), records));
-    if let Err(error) = timing
+    if let Err(error) = io_timers
         .count_errors(write_result)
         .and_then(|()| flush_with_metrics(engine, position.file.as_ref(), shared))
     {
@@ -280,8 +285,8 @@ fn flush_with_metrics<D: Disk>(
     file: &D::File,
     shared: &Shared<D>,
 ) -> std::io::Result<()> {
-    let timing = &shared.health.timers;
-    timing.count_errors(timing.flushes.time(|| engine.flush(file)))?;
+    let io_timers = &shared.health.timers;
+    io_timers.count_errors(io_timers.flushes.time(|| engine.flush(file)))?;
     shared.health.flush_count.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }

@@ -36,10 +36,10 @@ use tenfour_types::shard_service::ShardError;
 
 /// Maximum number of jobs per group commit.
 const BATCH_JOBS_MAX: usize = 256;
-/// Size at which a batch is committed.
+/// A batch is committed as soon as it reaches this size.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The batch to continue with (a new one if the old one was committed), and the allocated segment
-/// number, offset and stamp.
+/// The result of `Appender::allocate`: the batch to continue with, and the allocated segment
+/// number, offset and stamp. The batch is a new one if the old one had to be committed.
 type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
@@ -47,8 +47,8 @@ pub(super) enum AppendJob<M> {
     Delete(Vec<ShardKey>, DeleteCallback),
     /// Records relocated by the disk's compactor.
     Move(MoveBatch, MoveResultSender),
-    /// Records that the compactor scanned from unindexed segments. With `None`, the appender only
-    /// takes a checkpoint if one is due.
+    /// Records that the compactor scanned from unindexed segments. Without a batch, the appender
+    /// only takes a checkpoint if one is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -62,7 +62,7 @@ impl<M: RecordMemory> AppendJob<M> {
                 });
             }
             Self::Delete(_, callback) => callback(Err(error)),
-            // The receiver may be gone.
+            // The compactor may no longer be waiting for the result.
             Self::Move(_, result_sender) | Self::Backfill(_, result_sender) => {
                 drop(result_sender.send(Err(error)));
             }
@@ -187,8 +187,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return batch;
         }
         let replaced_row = lookup_result.ok();
-        let length = record.header().record_bytes() as u32;
-        let (batch, allocation) = self.allocate(batch, length, AllocationPurpose::Shard);
+        let record_len = record.header().record_bytes() as u32;
+        let (batch, allocation) = self.allocate(batch, record_len, AllocationPurpose::Shard);
         let (segment, offset, stamp) = match allocation {
             Ok(allocation) => allocation,
             Err(error) => {
@@ -225,10 +225,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn allocate(
         &mut self,
         mut batch: Batch<D::File, M>,
-        length: u32,
+        requested_bytes: u32,
         purpose: AllocationPurpose,
     ) -> AllocationResult<D::File, M> {
-        if length > self.shared.space.segment_bytes - FIRST_RECORD_OFFSET {
+        if requested_bytes > self.shared.space.segment_bytes - FIRST_RECORD_OFFSET {
             return (batch, Err(ShardError::DiskFull));
         }
         loop {
@@ -246,7 +246,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             {
                 return (batch, Err(ShardError::DiskFull));
             }
-            match self.shared.space.allocate(length, purpose) {
+            match self.shared.space.allocate(requested_bytes, purpose) {
                 Allocation::Allocated {
                     segment_number,
                     generation,
@@ -256,7 +256,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     if batch.position.is_none() {
                         batch.position = Some(BatchPosition { file, offset });
                     }
-                    let (sequence, record_bytes) = (self.next_sequence, length);
+                    let (sequence, record_bytes) = (self.next_sequence, requested_bytes);
                     let stamp = Stamp {
                         segment: generation,
                         sequence,
@@ -284,7 +284,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     health
                         .timers
                         .waits
-                        .time(|| space.wait_for_space(length, purpose));
+                        .time(|| space.wait_for_space(requested_bytes, purpose));
                 }
             }
         }
@@ -336,7 +336,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         );
     }
 
-    /// Deletes copies: first writes durable tombstones, then removes the index rows.
+    /// Deletes shard copies: first writes durable tombstones, then removes the index rows.
     fn delete(&mut self, keys: &[ShardKey]) -> Result<Durable, ShardError> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::DiskOut);
@@ -361,13 +361,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         deleted_rows.sort_unstable_by_key(|(_, row)| row.sequence);
         deleted_rows.dedup_by_key(|(key, _)| *key);
         let tombstones = self.build_tombstones(&deleted_rows);
-        let mut durable = durable_if_empty(&tombstones);
-        let batch_size = self.shared.space.tombstone_batch_size();
+        let mut durability_proof = durable_if_empty(&tombstones);
+        let tombstones_per_batch = self.shared.space.tombstone_batch_size();
         for (batch_tombstones, batch_rows) in tombstones
-            .chunks(batch_size)
-            .zip(deleted_rows.chunks(batch_size))
+            .chunks(tombstones_per_batch)
+            .zip(deleted_rows.chunks(tombstones_per_batch))
         {
-            durable = Some(self.write_tombstones(
+            durability_proof = Some(self.write_tombstones(
                 batch_tombstones,
                 batch_rows,
                 AllocationPurpose::Tombstone,
@@ -376,15 +376,16 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for key in keys {
             self.shared.index.take_damage_mark(key);
         }
-        durable.ok_or(ShardError::DiskOut)
+        durability_proof.ok_or(ShardError::DiskOut)
     }
 
     /// Zeroes the headers of the torn records that recovery found. Must run before anything is
     /// appended.
     ///
-    /// A tombstone would not work. A later index rebuild would first let the torn record supersede
-    /// the good copy, and then apply the tombstone, which would lose the shard. If the node crashes
-    /// while erasing, the segment is still the last one, so recovery finds the torn records again.
+    /// Writing tombstones for them instead would be unsafe. A later index rebuild would first let
+    /// the torn record supersede the good copy, and then apply the tombstone, which would lose the
+    /// shard. If the node crashes while erasing, the segment is still the last one, so recovery
+    /// finds the torn records again.
     fn erase_torn_records(&mut self) -> std::io::Result<()> {
         let torn_offsets = std::mem::take(&mut self.torn_offsets);
         let file = self
@@ -406,7 +407,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     pub(super) fn build_tombstones(&self, deleted_rows: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
         let state = self.shared.space.lock();
-        let generation_of = |row: &IndexRow| {
+        let segment_generation_of = |row: &IndexRow| {
             state
                 .segments
                 .get(&row.segment)
@@ -416,7 +417,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .iter()
             .map(|(key, row)| Tombstone {
                 key: *key,
-                generation: generation_of(row),
+                generation: segment_generation_of(row),
                 sequence: row.sequence,
             })
             .collect()
@@ -452,12 +453,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             }
         }
         self.next_sequence = first_stamp.sequence + records.len() as u64;
-        let parts: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
-        let durable = write_durably(
+        let record_buffers: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
+        let durability_proof = write_durably(
             &mut self.engine,
             &self.shared,
             &position,
-            &parts,
+            &record_buffers,
             "writing tombstones",
         )?;
         let Shared { index, space, .. } = &*self.shared;
@@ -472,6 +473,6 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         state.next_sequence = self.next_sequence;
         index.apply(deleted_rows.iter().map(|(key, _)| (*key, None)));
         space.maintenance_wakeup.notify_one();
-        Ok(durable)
+        Ok(durability_proof)
     }
 }

@@ -1,8 +1,8 @@
 //! Relocates records within a disk, so that their old segment can be reused.
 //!
-//! A crash may leave both copies of a record, without a tombstone for the old one. The copy with
-//! the higher sequence number then wins. Invariant: an old copy is tombstoned only after the new
-//! copy is durable and indexed.
+//! A crash may leave both copies of a record, without a tombstone for the old one. Recovery then
+//! keeps the copy with the higher sequence number. Invariant: an old copy is tombstoned only after
+//! the new copy is durable and indexed.
 
 use super::Appender;
 use super::commit::{Batch, IndexUpdate, write_durably};
@@ -31,8 +31,8 @@ pub(in crate::store) struct MoveBatch {
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
-/// Returns the result of a move to the compactor: the tombstones for the moved records' old copies.
-/// The compactor submits them with a later batch.
+/// Sends the result of a move back to the compactor: the tombstones for the moved records' old
+/// copies. The compactor submits them with a later batch.
 pub(in crate::store) type MoveResultSender = SyncSender<Result<Vec<Tombstone>, ShardError>>;
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -70,7 +70,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let (batch, allocation) = self.allocate(Batch::new(), total_bytes, AllocationPurpose::Move);
         let (segment_number, mut offset, first_stamp) = allocation?;
         let position = batch.position.ok_or(ShardError::DiskOut)?;
-        let mut updates = Vec::with_capacity(records.len());
+        let mut index_updates = Vec::with_capacity(records.len());
         for (sequence, candidate) in (first_stamp.sequence..).zip(&mut records) {
             let (key, record_bytes) = (
                 candidate.record.key(),
@@ -90,15 +90,15 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 sequence,
                 ..candidate.row
             };
-            updates.push(IndexUpdate {
+            index_updates.push(IndexUpdate {
                 key,
                 row,
                 replaced_row: Some(candidate.row),
             });
             offset += record_bytes;
         }
-        self.next_sequence = first_stamp.sequence + updates.len() as u64;
-        let parts: Vec<&[u8]> = records
+        self.next_sequence = first_stamp.sequence + index_updates.len() as u64;
+        let record_buffers: Vec<&[u8]> = records
             .iter()
             .map(|candidate| candidate.record.bytes())
             .collect();
@@ -106,7 +106,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             &mut self.engine,
             &self.shared,
             &position,
-            &parts,
+            &record_buffers,
             "moving records",
         )?;
         let old_rows: Vec<_> = records
@@ -114,7 +114,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .map(|candidate| (candidate.record.key(), candidate.row))
             .collect();
         let old_copy_tombstones = self.build_tombstones(&old_rows);
-        self.update_index(&updates);
+        self.update_index(&index_updates);
         self.shared
             .space
             .moved_bytes

@@ -24,8 +24,8 @@ use tenfour_types::shard_service::ShardError;
 
 /// Shards per backfill batch. Shard writes wait while a batch is applied.
 const SHARDS_PER_BATCH: usize = 256;
-/// How long the scan runs between pauses. If requests arrived in that time, the scan pauses
-/// `PAUSE_FACTOR` times as long.
+/// How long the scan runs between pauses. If requests arrived during the slice, the scan pauses for
+/// `PAUSE_FACTOR` times the slice's duration.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     pub(super) fn backfill(&mut self) {
         if let Err(error) = self.scan_gap() {
             tracing::debug!(%error, "failed to rebuild the disk's shard index; will retry");
-            pause(&self.shared, RETRY_INTERVAL);
+            sleep_unless_stopping(&self.shared, RETRY_INTERVAL);
         }
     }
 
@@ -56,18 +56,18 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let state = self.shared.space.lock();
             (state.unindexed_segments(), self.shared.index.generation())
         };
-        let Some((gap, segments)) = unindexed_segments else {
+        let Some((gap, segment_headers)) = unindexed_segments else {
             return Ok(());
         };
-        self.shared.rebuild_progress.start(segments.len());
+        self.shared.rebuild_progress.start(segment_headers.len());
         tracing::info!(
-            segments = segments.len(),
+            segments = segment_headers.len(),
             "rebuilding the disk's shard index from its segments"
         );
         let (mut remaining_gap, mut unreadable_segment_count) = (Some(gap), 0);
-        for header in &segments {
+        for header in &segment_headers {
             let Some(gap) = remaining_gap else { break };
-            let mut outcome = SegmentOutcome {
+            let mut outcome = SegmentScanOutcome {
                 remaining_gap: Some(gap),
                 has_unreadable_blocks: true,
             };
@@ -77,7 +77,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 if !outcome.has_unreadable_blocks {
                     break;
                 }
-                pause(&self.shared, RETRY_INTERVAL);
+                sleep_unless_stopping(&self.shared, RETRY_INTERVAL);
             }
             remaining_gap = outcome.remaining_gap;
             unreadable_segment_count += usize::from(outcome.has_unreadable_blocks);
@@ -113,7 +113,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         (gap, index_generation): (Gap, u64),
         header: &SegmentHeader,
         is_last_attempt: bool,
-    ) -> Result<SegmentOutcome, ShardError> {
+    ) -> Result<SegmentScanOutcome, ShardError> {
         let Self {
             shared,
             engine,
@@ -166,8 +166,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 throttle.yield_if_busy(shared);
             }
             let has_unreadable_blocks = scanner.has_unreadable_blocks();
-            let is_done = is_at_end && (is_last_attempt || !has_unreadable_blocks);
-            let remaining_gap = if is_done {
+            let is_segment_done = is_at_end && (is_last_attempt || !has_unreadable_blocks);
+            let remaining_gap = if is_segment_done {
                 gap.remaining_after(header.order)
             } else {
                 Some(gap)
@@ -186,11 +186,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     .take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
             );
             while shared.index.recent_row_count() >= ROWS_BEFORE_CHECKPOINT {
-                pause(shared, RETRY_INTERVAL);
+                sleep_unless_stopping(shared, RETRY_INTERVAL);
                 submit_backfill_batch(queue, None)?;
             }
             if is_at_end {
-                return Ok(SegmentOutcome {
+                return Ok(SegmentScanOutcome {
                     remaining_gap,
                     has_unreadable_blocks,
                 });
@@ -200,32 +200,32 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 }
 
 /// The result of scanning a segment.
-struct SegmentOutcome {
+struct SegmentScanOutcome {
     /// The index's gap after the scan.
     remaining_gap: Option<Gap>,
     has_unreadable_blocks: bool,
 }
 
-/// Yields the disk to foreground requests.
+/// Pauses the scan regularly, so that foreground requests get most of the disk's time.
 struct Throttle {
-    started: Instant,
+    slice_started_at: Instant,
     initial_request_count: u64,
 }
 
 impl Throttle {
     fn new<D: Disk>(shared: &Shared<D>) -> Self {
         Self {
-            started: Instant::now(),
+            slice_started_at: Instant::now(),
             initial_request_count: shared.health.request_count.load(Ordering::Relaxed),
         }
     }
 
     /// Pauses at the end of a time slice if there were requests during it.
     fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
-        let elapsed = self.started.elapsed();
+        let elapsed = self.slice_started_at.elapsed();
         if elapsed >= TIME_SLICE {
             if shared.health.request_count.load(Ordering::Relaxed) != self.initial_request_count {
-                pause(shared, (elapsed * PAUSE_FACTOR).min(PAUSE_MAX));
+                sleep_unless_stopping(shared, (elapsed * PAUSE_FACTOR).min(PAUSE_MAX));
             }
             *self = Self::new(shared);
         }
@@ -253,7 +253,7 @@ fn submit_backfill_batch<M: RecordMemory>(
     receiver.recv().map_err(|_| ShardError::DiskOut)?
 }
 
-fn pause<D: Disk>(shared: &Shared<D>, duration: Duration) {
+fn sleep_unless_stopping<D: Disk>(shared: &Shared<D>, duration: Duration) {
     let mut state = shared.space.lock();
     if !state.is_stopping {
         shared.space.compactor_wakeup.wait_for(&mut state, duration);

@@ -1,6 +1,6 @@
 //! Paginated listing of a disk's shard copies in stripe order, for scrub and garbage collection.
 //!
-//! A page is only a hint: a copy that is stored, deleted or moved concurrently may or may not
+//! A page is not a snapshot: a copy that is stored, deleted or moved concurrently may or may not
 //! appear. Look a copy up again before acting on it.
 
 use super::{Index, IndexRow};
@@ -38,9 +38,9 @@ impl Index {
         loop {
             let checkpoint_count = self.checkpoint_count();
             let page = self.read_page_once(cursor, limit)?;
-            // Retry if a checkpoint moved rows from memory to fjall during the read, since the
-            // lookups in both places may have missed those rows. Retries are rare: a checkpoint
-            // happens only every few thousand rows.
+            // Retry if a checkpoint moved rows from memory to fjall during the read, since both the
+            // fjall scan and the in-memory scan may have missed those rows. Retries are rare: a
+            // checkpoint happens only every few thousand rows.
             if self.checkpoint_count() == checkpoint_count {
                 return Ok(page);
             }
@@ -57,8 +57,9 @@ impl Index {
             .into_iter()
             .filter_map(|(key, value)| Some((key, IndexRow::from_bytes(&value)?)));
         let mut rows: BTreeMap<ShardKey, IndexRow> = decoded_rows.collect();
-        let is_at_or_before =
-            |key: &ShardKey, last_key: Option<ShardKey>| last_key.is_none_or(|end| *key <= end);
+        let is_at_or_before = |key: &ShardKey, last_key: Option<ShardKey>| {
+            last_key.is_none_or(|last_key| *key <= last_key)
+        };
         let mut in_memory_rows = Vec::new();
         self.for_each_in_memory_row(&mut |key, row| {
             if Some(*key) > cursor && is_at_or_before(key, next_cursor) {

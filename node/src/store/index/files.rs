@@ -24,7 +24,7 @@ const MEMTABLE_BYTES_MAX: u64 = 8 << 20;
 const OPEN_FILES_MAX: usize = 64;
 /// Number of fjall worker threads. A single worker can deadlock, since it both fills and drains the
 /// work queue.
-const WORKER_THREADS: usize = 2;
+const WORKER_THREAD_COUNT: usize = 2;
 
 const CHECKPOINT_KEY: &str = "checkpoint";
 /// Key prefix for segment summaries, followed by the segment number.
@@ -79,7 +79,7 @@ impl IndexFiles {
             }
             let database = Database::builder(dir)
                 .cache_size(CACHE_BYTES)
-                .worker_threads(WORKER_THREADS)
+                .worker_threads(WORKER_THREAD_COUNT)
                 .max_cached_files(Some(OPEN_FILES_MAX))
                 .max_journaling_size(JOURNAL_BYTES_MAX)
                 .open()?;
@@ -111,18 +111,20 @@ impl IndexFiles {
             .and_then(|value| Checkpoint::from_bytes(&value)))
     }
 
-    /// Returns whether the rows match the last checkpoint. If an older release wrote the
-    /// checkpoint, only the loss of all rows is detected.
+    /// Returns whether the `rows` keyspace still has all rows of the last checkpoint. If an older
+    /// release wrote the checkpoint, only the loss of all rows is detected.
     pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
-        let checkpoint = self.load_value(CHECKPOINT_KEY)?;
-        self.with_database(|db| match checkpoint {
+        let checkpoint_bytes = self.load_value(CHECKPOINT_KEY)?;
+        self.with_database(|db| match checkpoint_bytes {
             None => Ok(db.rows_keyspace.is_empty()?),
-            // A newer release wrote the checkpoint.
-            Some(checkpoint) if Checkpoint::from_bytes(&checkpoint).is_none() => Ok(false),
-            Some(checkpoint) if is_checkpoint_mirrored(&checkpoint) => Ok(db
+            // An undecodable checkpoint was written by a newer release.
+            Some(checkpoint_bytes) if Checkpoint::from_bytes(&checkpoint_bytes).is_none() => {
+                Ok(false)
+            }
+            Some(checkpoint_bytes) if is_checkpoint_mirrored(&checkpoint_bytes) => Ok(db
                 .rows_keyspace
                 .get(CHECKPOINT_KEY)?
-                .is_some_and(|mirrored_checkpoint| *mirrored_checkpoint == *checkpoint)),
+                .is_some_and(|mirrored_checkpoint| *mirrored_checkpoint == *checkpoint_bytes)),
             Some(_) => Ok(!db.rows_keyspace.is_empty()? || db.count_live_records()? == 0),
         })
     }

@@ -4,9 +4,9 @@ use crate::store::fields::FieldReader;
 use crate::store::segment::SegmentHeader;
 
 const FORMAT_VERSION: u8 = 1;
-/// Format version of checkpoints and summaries that include segment headers. Older releases treat
-/// such an index as another disk's, and rebuild it. They must not use it, because they would start
-/// segment generations without recording them in the checkpoint.
+/// Format version of checkpoints and summaries that include segment headers. Older releases cannot
+/// decode this version, so they rebuild the index. They must not use it as is, because they would
+/// start segment generations without recording them in the checkpoint.
 const VERSION_WITH_HEADERS: u8 = 2;
 /// Format version of checkpoints that include a gap. Older releases rebuild such an index too;
 /// otherwise they would treat unscanned segments as dead.
@@ -76,7 +76,7 @@ pub(in crate::store) struct Checkpoint {
     pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: Position,
     /// The segment summaries include the header of every generation whose order is below this
-    /// value. `None` as long as an older release may still open the disk.
+    /// value. `None` (no headers are included) as long as an older release may still open the disk.
     pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<Gap>,
@@ -113,7 +113,7 @@ impl IndexRow {
     }
 
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut fields = strip_version(bytes)?;
+        let mut fields = fields_after_version(bytes)?;
         Some(Self {
             segment: u32::from_le_bytes(fields.take()?),
             offset: u32::from_le_bytes(fields.take()?),
@@ -123,7 +123,7 @@ impl IndexRow {
     }
 }
 
-fn strip_version(bytes: &[u8]) -> Option<FieldReader<'_>> {
+fn fields_after_version(bytes: &[u8]) -> Option<FieldReader<'_>> {
     let (version, body) = bytes.split_first()?;
     (*version == FORMAT_VERSION).then_some(FieldReader(body))
 }
@@ -133,8 +133,8 @@ fn strip_version(bytes: &[u8]) -> Option<FieldReader<'_>> {
 const LEGACY_CHECKPOINT_BYTES: usize = 29;
 
 /// Returns whether the checkpoint is also stored in the "rows" keyspace.
-pub(in crate::store) fn is_checkpoint_mirrored(checkpoint: &[u8]) -> bool {
-    checkpoint.len() > LEGACY_CHECKPOINT_BYTES
+pub(in crate::store) fn is_checkpoint_mirrored(checkpoint_bytes: &[u8]) -> bool {
+    checkpoint_bytes.len() > LEGACY_CHECKPOINT_BYTES
 }
 
 impl Checkpoint {

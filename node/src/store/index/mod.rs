@@ -74,7 +74,7 @@ struct MemoryLayers {
     checkpointed_position: Option<Position>,
 }
 
-/// Rows waiting to be written, with their checkpoint data.
+/// An immutable set of rows waiting to be written to fjall, with the rest of their checkpoint.
 pub(super) struct FrozenRows {
     pub(super) rows: Arc<Rows>,
     pub(super) position: Position,
@@ -90,7 +90,7 @@ pub(super) struct Index {
     /// See [`Index::generation`].
     generation: AtomicU64,
     disk_generation: u64,
-    layers: RwLock<MemoryLayers>,
+    memory_layers: RwLock<MemoryLayers>,
     /// Shards with a damaged or missing copy. The value is true if a stripe may still reference the
     /// shard.
     damaged_shards: Mutex<HashMap<ShardKey, bool>>,
@@ -140,7 +140,7 @@ impl Index {
         let checkpoint = files.load_checkpoint()?;
         let checkpointed_position = checkpoint.map(|checkpoint| checkpoint.position);
         let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
-        let layers = RwLock::new(MemoryLayers {
+        let memory_layers = RwLock::new(MemoryLayers {
             checkpointed_position,
             ..MemoryLayers::default()
         });
@@ -156,7 +156,7 @@ impl Index {
             is_broken,
             generation,
             disk_generation,
-            layers,
+            memory_layers,
             damaged_shards,
         })
     }
@@ -172,8 +172,9 @@ impl Index {
     }
 
     /// Reopens the files, reads every row, and checks that the last written checkpoint is still
-    /// present. Call this after an error: fjall then stops writing, and does not report errors from
-    /// its background threads. On failure the files stay closed, and the call can be retried.
+    /// present. Call this after an error, because fjall stops writing after one. The checks are
+    /// needed because fjall does not report errors from its background threads. On failure the
+    /// files stay closed, and the call can be retried.
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
@@ -181,7 +182,7 @@ impl Index {
         if files
             .load_checkpoint()?
             .map(|checkpoint| checkpoint.position)
-            < self.layers.read().checkpointed_position
+            < self.memory_layers.read().checkpointed_position
         {
             return Err(fjall::Error::Unrecoverable);
         }
@@ -223,12 +224,13 @@ impl Index {
     }
 
     /// Returns a counter that is odd while the index is incomplete. The counter increases whenever
-    /// a rebuild starts, even during another rebuild, and when the index is complete again.
+    /// a rebuild starts or restarts, and when the index is complete again.
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Returns whether the index is incomplete, or would be after a crash.
+    /// Returns whether the index is incomplete. It counts as incomplete until the rebuild's last
+    /// checkpoint is durable.
     pub(super) fn is_partial(&self) -> bool {
         !self.generation().is_multiple_of(2)
     }
@@ -248,11 +250,11 @@ impl Index {
     /// Takes over the files and rows of `rebuilt_index`. Shards marked as damaged in either index
     /// stay marked.
     pub(super) fn replace_with(&self, rebuilt_index: Self) {
-        let mut layers = self.layers.write();
-        let checkpoint_count = layers.checkpoint_count + 1;
-        *layers = MemoryLayers {
+        let mut memory_layers = self.memory_layers.write();
+        let checkpoint_count = memory_layers.checkpoint_count + 1;
+        *memory_layers = MemoryLayers {
             checkpoint_count,
-            ..rebuilt_index.layers.into_inner()
+            ..rebuilt_index.memory_layers.into_inner()
         };
         *self.files.write() = rebuilt_index.files.into_inner();
         self.damaged_shards
@@ -272,11 +274,15 @@ impl Index {
     /// Returns the copy's location, if it is indexed.
     pub(super) fn get(&self, key: &ShardKey) -> Result<Option<IndexRow>, fjall::Error> {
         {
-            let layers = self.layers.read();
-            if let Some(row) = layers.recent_rows.get(key) {
+            let memory_layers = self.memory_layers.read();
+            if let Some(row) = memory_layers.recent_rows.get(key) {
                 return Ok(*row);
             }
-            if let Some(row) = layers.frozen_rows.as_ref().and_then(|rows| rows.get(key)) {
+            if let Some(row) = memory_layers
+                .frozen_rows
+                .as_ref()
+                .and_then(|rows| rows.get(key))
+            {
                 return Ok(*row);
             }
         }
@@ -288,7 +294,7 @@ impl Index {
 
     /// Returns the number of checkpoints written since the index was opened.
     pub(super) fn checkpoint_count(&self) -> u64 {
-        self.layers.read().checkpoint_count
+        self.memory_layers.read().checkpoint_count
     }
 
     /// Returns up to `limit` checkpointed rows with keys greater than `cursor`, in key order.
@@ -305,21 +311,24 @@ impl Index {
         &self,
         visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>),
     ) {
-        let layers = self.layers.read();
-        let frozen_rows = layers.frozen_rows.iter().flat_map(|rows| rows.iter());
+        let memory_layers = self.memory_layers.read();
+        let frozen_rows = memory_layers
+            .frozen_rows
+            .iter()
+            .flat_map(|rows| rows.iter());
         frozen_rows
-            .chain(&layers.recent_rows)
+            .chain(&memory_layers.recent_rows)
             .for_each(|(key, row)| visit(key, row));
     }
 
     /// Records new locations; `None` removes a row.
     pub(super) fn apply(&self, rows: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>) {
-        self.layers.write().recent_rows.extend(rows);
+        self.memory_layers.write().recent_rows.extend(rows);
     }
 
     /// Returns the number of new in-memory rows, excluding frozen ones.
     pub(super) fn recent_row_count(&self) -> usize {
-        self.layers.read().recent_rows.len()
+        self.memory_layers.read().recent_rows.len()
     }
 
     /// Freezes the new rows. Returns `None` while earlier frozen rows are still being written.
@@ -328,12 +337,12 @@ impl Index {
         position: Position,
         make_meta: impl FnOnce() -> CheckpointMeta,
     ) -> Option<FrozenRows> {
-        let mut layers = self.layers.write();
-        if layers.frozen_rows.is_some() {
+        let mut memory_layers = self.memory_layers.write();
+        if memory_layers.frozen_rows.is_some() {
             return None;
         }
-        let rows = Arc::new(std::mem::take(&mut layers.recent_rows));
-        layers.frozen_rows = Some(Arc::clone(&rows));
+        let rows = Arc::new(std::mem::take(&mut memory_layers.recent_rows));
+        memory_layers.frozen_rows = Some(Arc::clone(&rows));
         Some(FrozenRows {
             rows,
             position,
@@ -345,11 +354,11 @@ impl Index {
     /// reopened.
     pub(super) fn write(&self, frozen_rows: &FrozenRows) -> Result<(), fjall::Error> {
         self.files()?.write(self.disk_generation, frozen_rows)?;
-        let mut layers = self.layers.write();
-        layers.frozen_rows = None;
-        layers.checkpoint_count += 1;
-        layers.checkpointed_position = Some(frozen_rows.position);
-        drop(layers);
+        let mut memory_layers = self.memory_layers.write();
+        memory_layers.frozen_rows = None;
+        memory_layers.checkpoint_count += 1;
+        memory_layers.checkpointed_position = Some(frozen_rows.position);
+        drop(memory_layers);
         if frozen_rows.meta.gap.is_none() && self.is_partial() {
             self.generation.fetch_add(1, Ordering::AcqRel);
         }
@@ -361,7 +370,7 @@ impl Index {
         self.files()?.load_value(name)
     }
 
-    /// Saves a named value without flushing, so a power loss may restore the previous one.
+    /// Saves a named value without flushing, so the previous value may reappear after a power loss.
     pub(super) fn save_value(&self, name: &str, value: &[u8]) -> Result<(), fjall::Error> {
         self.files()?.save_value(name, value)
     }
@@ -429,9 +438,9 @@ impl Index {
 /// and the next call tries again.
 fn discard_index_dir(dir: &Path) -> io::Result<()> {
     let discard_paths = (1..=DAMAGED_INDEXES_MAX).map(|number| {
-        let mut name = dir.as_os_str().to_owned();
-        name.push(format!(".damaged-{number}"));
-        PathBuf::from(name)
+        let mut discard_name = dir.as_os_str().to_owned();
+        discard_name.push(format!(".damaged-{number}"));
+        PathBuf::from(discard_name)
     });
     let mut unused_path = None;
     for discard_path in discard_paths {
