@@ -170,7 +170,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
             );
             Finding::warning(TOPIC, text)
         }
-        None if available_bytes < METADATA_FREE_BYTES_MIN => {
+        None if role.name != "node" && available_bytes < METADATA_FREE_BYTES_MIN => {
             let text = format!(
                 "the metadata directory {dir_path} has only {} free: metadata grows by 1 KiB per \
                  object",

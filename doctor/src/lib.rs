@@ -216,15 +216,11 @@ fn format_fix_script(findings: &[Finding]) -> String {
         } else {
             ""
         };
-        [
-            vec![format!(
-                "# {}: {}{no_fix_note}",
-                finding.topic, finding.text
-            )],
-            finding.commands.clone(),
-        ]
-        .concat()
-        .join("\n")
+        // Every line becomes a comment: a finding may quote a configuration file over several lines.
+        let description = format!("{}: {}{no_fix_note}", finding.topic, finding.text);
+        let comments = description.lines().map(|line| format!("# {line}"));
+        let lines: Vec<String> = comments.chain(finding.commands.clone()).collect();
+        lines.join("\n")
     });
     let script_sections: Vec<String> = script_sections.collect();
     if script_sections.is_empty() {
@@ -251,6 +247,15 @@ mod tests {
     const NODE_CONFIG_TEXT: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = \
          '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n[cluster]\nid = '00'\nkey_file = 'k'\nmetadata \
          = []\n";
+
+    #[test]
+    fn fix_script_comments_out_every_line_of_a_finding() {
+        let finding = Finding::fatal("config", "invalid TOML:\nreboot").with_fix("true");
+        assert_eq!(
+            format_fix_script(&[finding]),
+            "# config: invalid TOML:\n# reboot\ntrue"
+        );
+    }
 
     /// Simulates a host that has an RDMA card and every kind of misconfiguration.
     #[test]
