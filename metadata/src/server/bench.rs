@@ -1,6 +1,6 @@
 //! On-disk metadata groups without the rest of a replica, for benchmarks. `tenfour bench scale`
 //! fills such groups to measure how costs grow with size. `tenfour-chaos split` fills the groups of
-//! stopped replicas, which continue from the entries applied here when restarted.
+//! stopped replicas. After a restart, those replicas continue from the last entry applied here.
 //!
 //! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
@@ -97,14 +97,14 @@ impl Table for CountingTable<'_> {
 }
 
 /// The state machine of one of metadata groups 1..n, over its tables on disk.
-pub struct IndexGroup(Group);
+pub struct IndexGroup(GroupState);
 
 impl IndexGroup {
-    /// Opens the tables in `dir`, or creates empty ones. Blocks, as do all methods here.
+    /// Opens the tables in `dir`, or creates empty ones. All methods of this type block.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let store =
             FjallStore::open(&tables_dir(dir, OBJECT_GROUP_ID.0)).map_err(io::Error::other)?;
-        Group::open(OBJECT_GROUP_ID, Tables::Index(store), dir).map(Self)
+        GroupState::open(OBJECT_GROUP_ID, Tables::Index(store), dir).map(Self)
     }
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
@@ -122,10 +122,10 @@ impl IndexGroup {
         self.0.applied.map_or(0, |last| last.index)
     }
 
-    /// Makes everything durable.
+    /// Makes all applied entries durable.
     pub fn checkpoint(&self) -> io::Result<()> {
         self.0
-            .machine
+            .state_machine
             .tables()
             .checkpoint()
             .map_err(io::Error::other)
@@ -138,13 +138,16 @@ impl IndexGroup {
                 query_index(table, applied_index, query).map(|response| response.response)
             })
         };
-        self.0.machine.read(run_query).map_err(io::Error::other)
+        self.0
+            .state_machine
+            .read(run_query)
+            .map_err(io::Error::other)
     }
 
-    /// Measures generating a backup snapshot. The output is discarded.
+    /// Measures the cost of generating a backup snapshot. The output is discarded.
     pub fn measure_backup(&self) -> io::Result<MeasuredResponse<()>> {
         let started = Instant::now();
-        let (table, _) = self.0.machine.freeze().map_err(io::Error::other)?;
+        let (table, _) = self.0.state_machine.freeze().map_err(io::Error::other)?;
         let summary = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
         Ok(MeasuredResponse {
             response: (),
@@ -158,7 +161,7 @@ impl IndexGroup {
 /// The cluster configuration group (group 0) over its on-disk tables, with the leader's record of
 /// node heartbeats.
 pub struct ClusterGroup {
-    group: Group,
+    group: GroupState,
     cluster: Cluster,
     /// Start of the simulated leadership.
     leadership_started_at: Instant,
@@ -169,9 +172,9 @@ impl ClusterGroup {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let log_database = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
         let tables = Tables::open(0, &log_database, dir).map_err(io::Error::other)?;
-        let group = Group::open(MetaGroupId(0), tables, dir)?;
+        let group = GroupState::open(MetaGroupId(0), tables, dir)?;
         let cluster = Cluster::new(
-            group.machine.clone(),
+            group.state_machine.clone(),
             Duration::from_millis(NODE_SUSPECT_AFTER_MS),
             None,
         );
@@ -192,11 +195,12 @@ impl ClusterGroup {
             .apply(&commands.iter().map(to_envelope).collect::<Vec<_>>())
     }
 
-    /// Applies the pending fences to the cluster's only other metadata group, as the leader would.
+    /// Applies group 0's pending change notifications (fences) to `object_group`, as the leader
+    /// would. It must be the cluster's only other metadata group.
     pub fn apply_fences(&mut self, object_group: &mut IndexGroup) -> io::Result<()> {
         let fences_result = self
             .group
-            .machine
+            .state_machine
             .read(|table, _| pending_fences(table, OBJECT_GROUP_ID, usize::MAX));
         let fences = fences_result.map_err(io::Error::other)?;
         let Some(&(last_fence, _)) = fences.last() else {
@@ -218,10 +222,10 @@ impl ClusterGroup {
         .map(drop)
     }
 
-    /// Makes everything durable.
+    /// Makes all applied entries durable.
     pub fn checkpoint(&self) -> io::Result<()> {
         self.group
-            .machine
+            .state_machine
             .tables()
             .checkpoint()
             .map_err(io::Error::other)
@@ -242,7 +246,10 @@ impl ClusterGroup {
                 self.cluster.evaluate_query(table, applied_index, query)
             })
         };
-        self.group.machine.read(run_query).map_err(io::Error::other)
+        self.group
+            .state_machine
+            .read(run_query)
+            .map_err(io::Error::other)
     }
 
     /// Records a heartbeat as arriving `leader_uptime` after the start of leadership, and returns
@@ -299,22 +306,25 @@ impl ClusterGroup {
     }
 }
 
-/// State common to both kinds of group.
-struct Group {
-    machine: StateMachine,
+/// State common to `IndexGroup` and `ClusterGroup`.
+struct GroupState {
+    state_machine: StateMachine,
     /// The last entry that was applied.
     applied: Option<LogId>,
 }
 
-impl Group {
+impl GroupState {
     fn open(id: MetaGroupId, tables: Tables, dir: &Path) -> io::Result<Self> {
-        let machine = StateMachine::open(id, tables, dir).map_err(io::Error::other)?;
-        let applied = machine.last_applied().map_err(io::Error::other)?;
-        Ok(Self { machine, applied })
+        let state_machine = StateMachine::open(id, tables, dir).map_err(io::Error::other)?;
+        let applied = state_machine.last_applied().map_err(io::Error::other)?;
+        Ok(Self {
+            state_machine,
+            applied,
+        })
     }
 
-    /// Applies commands as log entries, and returns the time taken. The entries continue in the
-    /// last leader's term, so that no existing log entry has a later index or term.
+    /// Applies commands as log entries, and returns the time taken. The new entries use the term of
+    /// the last applied entry and the indexes after it, so that no existing log entry is newer.
     fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
         let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|commands| {
             let mut batch_builder = BatchBuilder::new();
@@ -340,7 +350,7 @@ impl Group {
         let entries = entries.collect::<io::Result<Vec<_>>>()?;
         let started = Instant::now();
         let replies = self
-            .machine
+            .state_machine
             .tables()
             .apply(entries)
             .map_err(io::Error::other)?;
@@ -350,7 +360,7 @@ impl Group {
     }
 }
 
-/// Fails on any rejection, which would invalidate the measurement.
+/// Fails if any command was rejected, since that would invalidate the measurement.
 fn check_replies(replies: Replies) -> io::Result<()> {
     match replies {
         Replies::None => Ok(()),

@@ -8,7 +8,7 @@ use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};
 use tenfour_metadata_client::api::index::Fence;
 
-/// Maximum number of fences examined. If there are more, both the map and the config are decoded.
+/// Maximum number of fences examined. If more are pending, both the map and the config are decoded.
 const EXAMINED_FENCES_MAX: usize = 64;
 
 /// The parts of group 0's state that may have changed.
@@ -42,8 +42,8 @@ impl ChangedParts {
         if previous_fence == current_fence {
             return Ok(Self::NOTHING);
         }
-        // The only way to read fences is to list those that a group has yet to commit. So find a
-        // group that has committed none of the new fences.
+        // Fences can only be read as one group's list of pending fences. Find a group for which all
+        // the new fences are still pending.
         let lagging_groups = current
             .committed_fences
             .iter()
@@ -135,7 +135,7 @@ mod tests {
             (grant_lease.clone(), nothing_changed),
             (fence_done(2), nothing_changed),
             (register_node(2), map_changed),
-            // This discards all fences.
+            // Once the only other group has committed every fence, group 0 discards them all.
             (fence_done(u64::MAX), nothing_changed),
             (grant_lease, nothing_changed),
             (ClusterCommand::BuildGroups { count: Some(4) }, map_changed),

@@ -4,7 +4,7 @@
 use crate::server::ReplicaCore;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tenfour_metadata_client::net::{ExpectedPeer, Identity as Introduction, Kind, Link, LinkError};
+use tenfour_metadata_client::net::{ExpectedPeer, Identity as LinkIdentity, Kind, Link, LinkError};
 use tenfour_types::{HostPort, Scaled};
 
 /// Timeout of a greeting request.
@@ -44,7 +44,7 @@ pub(super) struct GreetedPeer {
 }
 
 pub(super) async fn greet(
-    identity: &Introduction,
+    identity: &LinkIdentity,
     address: &HostPort,
 ) -> Result<GreetedPeer, LinkError> {
     greet_on_link(&Link::new(
@@ -74,8 +74,9 @@ async fn greet_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
     })
 }
 
-/// Retries until the peer responds and, if it is bootstrapped, knows its members.
-pub(super) async fn wait_for_greeting(identity: &Introduction, address: &HostPort) -> Greeting {
+/// Retries until the peer responds. For a bootstrapped peer, also waits until its greeting lists
+/// the cluster's members.
+pub(super) async fn wait_for_greeting(identity: &LinkIdentity, address: &HostPort) -> Greeting {
     // Reuse one link, so that retries back off if the wrong peer responds.
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {

@@ -14,7 +14,7 @@ pub(crate) struct Groups {
     cluster_group: Arc<Group>,
     index_groups: RwLock<BTreeMap<u16, Arc<Group>>>,
     absent_groups: Mutex<AbsentGroups>,
-    /// Held while starting a group, for exclusive use of its directory.
+    /// Held while starting a group, so that no other task uses the group's directory.
     start_lock: tokio::sync::Mutex<()>,
 }
 
@@ -25,7 +25,7 @@ struct AbsentGroups {
     departed_groups: BTreeSet<u16>,
     /// Departed groups whose data has been removed.
     cleaned_up_groups: BTreeSet<u16>,
-    /// Groups to start here, because their leaders consider this replica a member.
+    /// Groups that this replica must start, because their leaders consider it a member.
     requested_groups: BTreeSet<u16>,
 }
 
@@ -128,7 +128,8 @@ impl Groups {
         self.absent_groups.lock().requested_groups.insert(group_id);
     }
 
-    /// Returns the requested groups that can be started now.
+    /// Returns the groups passed to `request_start`, except those whose old data is not removed
+    /// yet.
     pub(super) fn startable_groups(&self) -> Vec<MetaGroupId> {
         let absent_groups = self.absent_groups.lock();
         let can_start = |group: &&u16| {

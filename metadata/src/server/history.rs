@@ -17,20 +17,20 @@ const STEPS_MAX: usize = 256;
 /// Deltas between the versions that this replica has seen.
 #[derive(Default)]
 pub(super) struct History {
-    map: Steps<MapDelta>,
-    config: Steps<Delta>,
+    map: DeltaChain<MapDelta>,
+    config: DeltaChain<Delta>,
 }
 
-struct Steps<T>(VecDeque<Step<T>>);
+struct DeltaChain<T>(VecDeque<Step<T>>);
 
 struct Step<T> {
-    from: u64,
-    to: u64,
-    bytes: usize,
+    source_version: u64,
+    target_version: u64,
+    encoded_len: usize,
     delta: Arc<T>,
 }
 
-impl<T> Default for Steps<T> {
+impl<T> Default for DeltaChain<T> {
     fn default() -> Self {
         Self(VecDeque::new())
     }
@@ -40,8 +40,8 @@ impl History {
     /// Records a map change. Does nothing if the epoch is unchanged.
     pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
         if old.node_losses != new.node_losses {
-            // No delta expresses this change, so clients fetch the whole map.
-            self.map = Steps::default();
+            // A delta cannot express a change of `node_losses`, so clients fetch the whole map.
+            self.map = DeltaChain::default();
         } else if old.epoch != new.epoch {
             let delta = MapDelta::between(old, new);
             self.map
@@ -78,28 +78,29 @@ impl History {
     }
 }
 
-impl<T: Serialize> Steps<T> {
+impl<T: Serialize> DeltaChain<T> {
     /// Appends a step, and drops the oldest steps as the limits require. `full_bytes` is the
     /// encoded size of the new map or config.
     fn add(&mut self, (from_version, to_version): (u64, u64), delta: T, full_bytes: usize) {
         let Self(steps) = self;
         if steps
             .back()
-            .is_some_and(|last_step| last_step.to != from_version)
+            .is_some_and(|last_step| last_step.target_version != from_version)
         {
             steps.clear();
         }
-        let bytes: usize = postcard::to_stdvec(&delta).map_or(usize::MAX, |bytes| bytes.len());
+        let encoded_len: usize =
+            postcard::to_stdvec(&delta).map_or(usize::MAX, |bytes| bytes.len());
         steps.push_back(Step {
-            from: from_version,
-            to: to_version,
-            bytes,
+            source_version: from_version,
+            target_version: to_version,
+            encoded_len,
             delta: Arc::new(delta),
         });
         let total_bytes = |steps: &VecDeque<Step<T>>| {
             steps
                 .iter()
-                .fold(0, |sum: usize, step| sum.saturating_add(step.bytes))
+                .fold(0, |sum: usize, step| sum.saturating_add(step.encoded_len))
         };
         while steps.len() > STEPS_MAX || total_bytes(steps) > full_bytes / 2 {
             steps.pop_front();
@@ -107,7 +108,10 @@ impl<T: Serialize> Steps<T> {
     }
 
     fn deltas_since(&self, version: u64) -> Option<Vec<Arc<T>>> {
-        let first_index: usize = self.0.iter().position(|step| step.from == version)?;
+        let first_index: usize = self
+            .0
+            .iter()
+            .position(|step| step.source_version == version)?;
         Some(
             self.0
                 .iter()
@@ -171,7 +175,7 @@ mod tests {
         assert_eq!(
             history.map_deltas_since(Epoch(0)),
             None,
-            "the steps would be as large as the map"
+            "the deltas since epoch 0 exceed the history's size limit"
         );
         history.add_map(&map(60), &map(61));
         assert_eq!(

@@ -2,10 +2,10 @@
 //! once all processes support a newer level.
 //!
 //! To learn the supported levels, the leader queries the replicas and reads the heartbeats of all
-//! nodes that are not marked out. It also checks the levels of its other clients, mainly gateways,
-//! which connect to every replica in turn. A down node blocks the upgrade, since it may return with
-//! its old release. After the upgrade, an older process that connects gets a version error instead
-//! of responses that it might not understand.
+//! nodes that are not marked out. It also checks the levels of its other clients, mainly gateways.
+//! It sees all gateways, because each connects to every replica in turn. A down node blocks the
+//! upgrade, since it may return with its old release. After the upgrade, an older process that
+//! connects gets a version error instead of responses that it might not understand.
 
 use crate::raft_types::Replica;
 use crate::server::ReplicaCore;
@@ -21,7 +21,7 @@ use tenfour_types::{Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The level is raised automatically once no older process has been seen for this long. Every
-/// gateway connects within this period.
+/// gateway connects to the leader at least once within this period.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 /// The levels that other processes support, as known to this replica.
@@ -32,8 +32,8 @@ pub(super) struct FeatureLevels {
     node_levels: Mutex<BTreeMap<NodeId, Level>>,
     /// Number of connections from clients with a lower maximum level than this process.
     older_client_count: AtomicUsize,
-    /// Descriptions of the processes that block an upgrade; `None` until this replica has checked
-    /// them as the leader.
+    /// Descriptions of the processes that block an upgrade; `None` until this replica has become
+    /// the leader and checked all processes.
     blockers: Mutex<Option<Vec<String>>>,
 }
 
@@ -81,7 +81,7 @@ impl FeatureLevels {
     }
 }
 
-/// Counts an older client's connection until dropped.
+/// Counts a connection in `older_client_count` until dropped, if the client runs an older release.
 pub(super) struct OldClientGuard(Option<Arc<ReplicaCore>>);
 
 impl OldClientGuard {

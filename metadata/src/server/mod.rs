@@ -44,7 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::User;
 use tenfour_metadata_client::api::cluster::Locations;
-use tenfour_metadata_client::net::{Hello, Identity as Introduction};
+use tenfour_metadata_client::net::{Hello, Identity as LinkIdentity};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::Scaled;
 use tenfour_types::limits::{
@@ -74,14 +74,14 @@ pub struct MetadataServerConfig {
     pub listen: SocketAddr,
     /// Advertised addresses of all known replicas, including this one.
     pub peers: BTreeMap<u64, HostPort>,
-    /// Replica addresses discovered since `peers` was written. They are contacted too.
+    /// Additional replica addresses to contact, discovered after `peers` was configured.
     pub discovered_peers: Vec<HostPort>,
     /// Data directory.
     pub dir: PathBuf,
     /// Number of metadata groups at bootstrap, not counting group 0. Splits add more later.
     pub index_group_count: u16,
-    /// Allows this replica to bootstrap a new cluster whose members are all of `peers`, if neither
-    /// the peers nor the data directory know of an existing cluster.
+    /// Allows this replica to bootstrap a new cluster, with all of `peers` as members. It does so
+    /// only if no peer reports an existing cluster and the data directory holds none.
     pub bootstrap: bool,
     /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A
     /// replica never bootstraps again while one of these files exists.
@@ -96,15 +96,15 @@ pub struct MetadataServerConfig {
     /// Time without a heartbeat after which a node is marked down.
     pub node_down_after: Duration,
     /// Time without a heartbeat after which a down node is marked out and its shards are rebuilt
-    /// elsewhere. `None` leaves this to the operator.
+    /// elsewhere. With `None`, only an operator can do so.
     pub node_out_after: Option<Duration>,
     /// Time without contact after which a gateway's lease is ended, so that it no longer blocks
-    /// garbage collection. `None` leaves this to the operator.
+    /// garbage collection. With `None`, only an operator can do so.
     pub gateway_out_after: Option<Duration>,
     /// Raft timeouts and intervals.
     pub timing: RaftTiming,
-    /// Number of log entries that a group keeps below its last checkpoint, for slightly lagging
-    /// replicas.
+    /// Number of log entries that a group keeps from before its last checkpoint, so that slightly
+    /// lagging replicas can catch up from the log.
     pub log_retained_entries: u64,
     /// Maximum bytes of purged log entries archived across all groups, disk space permitting. A
     /// returning replica needs no snapshot if the archive still has the entries that it lacks.
@@ -177,7 +177,7 @@ pub(crate) struct ReplicaCore {
     /// Configured and discovered addresses of the other replicas.
     other_peers: Vec<HostPort>,
     heartbeat_timeouts: HeartbeatTimeouts,
-    identity: Introduction,
+    identity: LinkIdentity,
     hello: Hello,
     links: Arc<PeerLinks>,
     groups: Groups,
@@ -196,7 +196,7 @@ pub(crate) struct ReplicaCore {
 /// Failure to initialize a group's membership.
 #[derive(Debug, thiserror::Error)]
 enum InitialiseError {
-    #[error("no such group")]
+    #[error("this replica does not host that metadata group")]
     NoSuchGroup,
     #[error(transparent)]
     Raft(Box<RaftError<u64, InitializeError<u64, Replica>>>),
@@ -238,8 +238,8 @@ impl ReplicaCore {
         ))
     }
 
-    /// Returns whether a group that is not running on this replica will be created locally by a
-    /// split, rather than copied from other replicas.
+    /// For a group that is not running on this replica, returns whether a split will create it
+    /// locally. Otherwise it can only be copied from other replicas.
     fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
         let may_host = |locations: &Locations| locations.may_host(group, self.id);
         !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_host)
@@ -269,7 +269,7 @@ impl ReplicaCore {
     async fn supervise(self: Arc<Self>, task_name: &'static str, task: impl Future<Output = ()>) {
         let _guard = PanicGuard {
             core: self,
-            name: task_name,
+            task_name,
         };
         task.await;
     }
@@ -293,14 +293,16 @@ fn member_addresses(metrics: &RaftMetrics<u64, Replica>) -> Vec<HostPort> {
 /// Reports a fatal error if dropped during a panic.
 struct PanicGuard {
     core: Arc<ReplicaCore>,
-    name: &'static str,
+    task_name: &'static str,
 }
 
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.core
-                .fail(format!("the metadata replica's {} panicked", self.name));
+            self.core.fail(format!(
+                "the metadata replica's {} panicked",
+                self.task_name
+            ));
         }
     }
 }
@@ -385,9 +387,8 @@ impl MetadataServer {
             .map(|group| group.state_machine.tables())
             .collect();
         drop(core);
-        // Blocking tasks that have started run to completion, and a store closes only when its last
-        // reference is dropped. Wait until the stores are closed, since the caller may reopen the
-        // directory immediately.
+        // A running blocking task cannot be cancelled, and keeps its store open until it finishes.
+        // Wait until the stores are closed, since the caller may reopen the directory immediately.
         let close_stores = async {
             while tables.iter().any(Tables::is_in_use) {
                 tokio::time::sleep(STORE_CLOSE_POLL_INTERVAL).await;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tenfour_types::NodeId;
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// Minimum window for a meaningful rate.
+/// No rate is reported if the samples span less time than this.
 const WINDOW_MIN: Duration = Duration::from_secs(3);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 

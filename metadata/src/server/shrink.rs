@@ -23,19 +23,19 @@ pub(super) async fn run(core: Arc<ReplicaCore>, database: Arc<Database>) {
     }
 }
 
-/// Compacts a group's tables in steps, for as long as that is worthwhile. No reference to the group
-/// is kept between steps, so that the group can move off this replica.
+/// Compacts a group's tables in steps, until `compact_deleted` reports no further work. No
+/// reference to the group is kept between steps, so that the group can move off this replica.
 async fn compact_group(core: &ReplicaCore, database: &Database, group_id: MetaGroupId) {
     while let Some(tables) = core
         .group(group_id.0)
         .map(|group| group.state_machine.tables())
     {
-        let free_bytes = database
+        let usable_free_bytes = database
             .free_disk_bytes()
             .unwrap_or_default()
             .saturating_sub(FREE_BYTES_MIN);
         let started = Instant::now();
-        match tokio::task::spawn_blocking(move || tables.compact_deleted(free_bytes)).await {
+        match tokio::task::spawn_blocking(move || tables.compact_deleted(usable_free_bytes)).await {
             // Pause for as long as the step took, so that compaction runs at most half of the time.
             Ok(Ok(true)) => tokio::time::sleep(started.elapsed()).await,
             Ok(Err(error)) => {

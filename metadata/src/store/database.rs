@@ -27,11 +27,11 @@ const CACHE_BYTES: u64 = 16 << 20;
 pub(crate) const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
 const KEY_BYTES: usize = 12;
 
-/// Record name for a group's vote.
+/// Key suffix of the record that holds a group's vote.
 const VOTE_RECORD: u8 = b'v';
-/// Record name for a group's last purged log id.
+/// Key suffix of the record that holds a group's last purged log id.
 const PURGED_RECORD: u8 = b'p';
-/// Record name for the `Departure` of a group that the replica has left.
+/// Key suffix of the record that says that this replica has left the group (`Departure`).
 const DEPARTURE_RECORD: u8 = b'l';
 /// Pseudo group id for process-wide records.
 pub(crate) const PROCESS_GROUP_ID: u16 = u16::MAX;
@@ -48,7 +48,7 @@ pub(crate) struct Database {
 
 impl Database {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
-    /// return. Blocks on I/O, and until the previous owner releases the file lock.
+    /// return. Blocks on I/O. Also waits for the previous owner to release the file lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let io_error = |reason: String| StoreError::Failed {
             dir: dir.to_owned(),
@@ -92,7 +92,7 @@ impl Database {
             archive,
         };
         database.persist()?;
-        database.check_blobs()?;
+        database.check_no_blobs()?;
         // sled does not sync its configuration file, without which the database is unreadable after
         // a power failure.
         let config_file = dir.join("conf");
@@ -130,8 +130,8 @@ impl Database {
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
-    /// Returns the sled handle for group 0's tables, which are stored in this database too. Also
-    /// returns a function that syncs the database file, to be called after a flush.
+    /// Returns the sled handle, because metadata group 0 stores its tables in this database too.
+    /// Also returns a function that syncs the database file, to be called after a flush.
     pub(crate) fn shared_handle(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
@@ -149,7 +149,7 @@ impl Database {
     }
 
     /// Fails if `blobs/` is not empty, because sled never syncs the values that it stores there.
-    pub(crate) fn check_blobs(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_no_blobs(&self) -> Result<(), StoreError> {
         let blob_dir = self.dir.join("blobs");
         match fs::read_dir(&blob_dir) {
             Ok(mut files) => match files.next() {
@@ -203,21 +203,21 @@ impl Database {
             .map_err(|error| self.sled_error(&error))
     }
 
-    /// Removes at most `limit` chunks of the entries in `start_index..end_index`, oldest first.
-    /// Returns whether any chunks remain in that range.
+    /// Removes at most `max_chunks` chunks of the entries in `start_index..end_index`, oldest
+    /// first. Returns whether any chunks remain in that range.
     pub(crate) fn purge_batch(
         &self,
         group: u16,
         start_index: u64,
         end_index: u64,
-        limit: usize,
+        max_chunks: usize,
     ) -> Result<bool, StoreError> {
         let chunks = self
             .log
             .range(entry_key(group, start_index, 0)..entry_key(group, end_index, 0));
         for (removed_count, item) in chunks.enumerate() {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
-            if removed_count == limit {
+            if removed_count == max_chunks {
                 return Ok(true);
             }
             self.log
@@ -227,8 +227,8 @@ impl Database {
         Ok(false)
     }
 
-    /// Reads the stored entries in `start_index..end_index`, with their encoded sizes. Omits an
-    /// incomplete final entry.
+    /// Reads the stored entries in `start_index..end_index`, with their encoded sizes. Omits the
+    /// final entry if some of its chunks are missing.
     pub(crate) fn read_entries(
         &self,
         group: u16,
@@ -236,8 +236,8 @@ impl Database {
         end_index: u64,
     ) -> Result<Vec<(Entry, usize)>, StoreError> {
         let mut entries = Vec::new();
-        self.for_each_entry(group, start_index, end_index, |entry, bytes| {
-            entries.push((entry, bytes));
+        self.for_each_entry(group, start_index, end_index, |entry, encoded_len| {
+            entries.push((entry, encoded_len));
         })?;
         Ok(entries)
     }
@@ -256,8 +256,10 @@ impl Database {
         let mut expected_index = None;
         while let Some(item) = chunks.next() {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
-            let (_, index, chunk) = self.parse_key(&key)?;
-            if chunk != 0 || expected_index.is_some_and(|expected_index| expected_index != index) {
+            let (_, index, first_chunk_number) = self.parse_key(&key)?;
+            if first_chunk_number != 0
+                || expected_index.is_some_and(|expected_index| expected_index != index)
+            {
                 return Err(self.corruption_error(format!(
                     "metadata group {group}: data is missing at or before log entry {index}"
                 )));
@@ -298,8 +300,8 @@ impl Database {
         Ok(())
     }
 
-    /// Loads and verifies the logs of all groups. Removes partial, unacknowledged entries left by a
-    /// power failure.
+    /// Loads and verifies the logs of all groups. Removes partly written entries left by a power
+    /// failure, which were never acknowledged.
     pub(crate) fn load(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
         let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records {
@@ -339,7 +341,7 @@ impl Database {
             }
         }
         let mut previous_group = None;
-        while let Some(group) = self.next_group(previous_group)? {
+        while let Some(group) = self.next_group_with_entries(previous_group)? {
             groups.entry(group).or_default();
             previous_group = Some(group);
         }
@@ -347,12 +349,17 @@ impl Database {
             let first_unpurged_index = log.last_purged.map_or(0, |purged_id| purged_id.index + 1);
             self.remove_entries(group, 0, first_unpurged_index)?;
             let (mut first_index, mut last_log_id) = (None, None);
-            self.for_each_entry(group, first_unpurged_index, u64::MAX, |entry, bytes| {
-                first_index.get_or_insert(entry.log_id.index);
-                last_log_id = Some(entry.log_id);
-                log.recent_entries.push(entry, bytes);
-                log.recent_entries.shrink();
-            })?;
+            self.for_each_entry(
+                group,
+                first_unpurged_index,
+                u64::MAX,
+                |entry, encoded_len| {
+                    first_index.get_or_insert(entry.log_id.index);
+                    last_log_id = Some(entry.log_id);
+                    log.recent_entries.push(entry, encoded_len);
+                    log.recent_entries.shrink();
+                },
+            )?;
             log.last_log_id = last_log_id;
             if let (Some(purged_id), Some(first_index)) = (log.last_purged, first_index)
                 && first_index != purged_id.index + 1
@@ -371,7 +378,10 @@ impl Database {
         Ok(groups)
     }
 
-    fn next_group(&self, previous_group: Option<u16>) -> Result<Option<u16>, StoreError> {
+    fn next_group_with_entries(
+        &self,
+        previous_group: Option<u16>,
+    ) -> Result<Option<u16>, StoreError> {
         let first_group = match previous_group {
             None => 0,
             Some(u16::MAX) => return Ok(None),
@@ -453,9 +463,9 @@ impl Database {
             return Ok(None);
         };
         let payload = self.verify_checksum(&key, &value)?;
-        postcard::from_bytes(payload)
-            .map(Some)
-            .map_err(|_| self.corruption_error("failed to decode a stored record".to_owned()))
+        postcard::from_bytes(payload).map(Some).map_err(|_| {
+            self.corruption_error("failed to decode a Raft state or identity record".to_owned())
+        })
     }
 
     /// Returns `true` if no group has a vote or an entry.

@@ -1,10 +1,10 @@
-//! A replica's permanent identity, stored in a small file next to its stores and duplicated in the
+//! A replica's permanent identity, stored in a small file in its data directory, with a copy in the
 //! log store.
 //!
 //! The file is written once, before the replica contacts any peer. The copy in the log store
-//! reveals whether the log was removed or swapped for another replica's. If a directory has no
-//! identity file, the replica is new and gets a new incarnation number. Its peers must then check
-//! that its replica id is not already in use.
+//! reveals whether the log was removed or replaced with another replica's log. If a directory has
+//! no identity file, the replica is new and gets a new incarnation number. Its peers must then
+//! check that its replica id is not already in use.
 
 use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use tenfour_types::{ClusterId, Wire};
 use thiserror::Error;
 
-const FILE: &str = "identity";
+const IDENTITY_FILE_NAME: &str = "identity";
 const RECORD_NAME: u8 = b'i';
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -56,9 +56,9 @@ pub enum IdentityError {
          configured: restore the original setting"
     )]
     IndexGroups {
-        /// Number at cluster creation.
+        /// Number of groups when the cluster was created.
         found: u16,
-        /// Configured number.
+        /// Number of groups in the configuration.
         expected: u16,
     },
     /// The identity file exists, but the matching log store does not.
@@ -78,11 +78,11 @@ pub enum IdentityError {
 impl Identity {
     /// Reads the identity in `dir` without checking it against the configuration.
     pub(crate) fn read_unchecked(dir: &Path) -> Option<Self> {
-        Self::from_bytes(&fs::read(dir.join(FILE)).ok()?).ok()
+        Self::from_bytes(&fs::read(dir.join(IDENTITY_FILE_NAME)).ok()?).ok()
     }
 
     pub(crate) fn is_identity_file(name: &OsStr) -> bool {
-        name == FILE
+        name == IDENTITY_FILE_NAME
     }
 
     /// Reads the identity in `dir` and checks it against the configuration. Returns `None` for a
@@ -92,7 +92,7 @@ impl Identity {
             dir: dir.to_owned(),
             error,
         };
-        let bytes = match fs::read(dir.join(FILE)) {
+        let bytes = match fs::read(dir.join(IDENTITY_FILE_NAME)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io_error(error)),
@@ -143,7 +143,7 @@ impl Identity {
             }
             Some(_) => {
                 return Err(io_error(io::Error::other(
-                    "the log store is in use, but the identity file is missing: restore the file",
+                    "the log store already holds a replica's data, but the identity file is missing: restore the file",
                 )));
             }
         };
@@ -156,14 +156,14 @@ impl Identity {
         file.write_all(&identity.to_bytes())
             .and_then(|()| file.sync_all())
             .map_err(io_error)?;
-        fs::rename(&temp_path, dir.join(FILE)).map_err(io_error)?;
+        fs::rename(&temp_path, dir.join(IDENTITY_FILE_NAME)).map_err(io_error)?;
         File::open(dir)
             .and_then(|dir| dir.sync_all())
             .map_err(io_error)?;
         Ok(identity)
     }
 
-    /// Checks that the log store is the one this identity was created with.
+    /// Checks that the log store holds a copy of this identity.
     pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
         match database.get_record::<Self>(PROCESS_GROUP_ID, RECORD_NAME)? {
             Some(stored_identity) if stored_identity == self => Ok(()),
@@ -192,7 +192,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
-        fs::remove_file(dir.path().join(FILE)).unwrap();
+        fs::remove_file(dir.path().join(IDENTITY_FILE_NAME)).unwrap();
         assert_eq!(Identity::read(dir.path(), &identity(8)).unwrap(), None);
         assert_eq!(
             identity(8).create(dir.path(), &database).unwrap(),
@@ -222,7 +222,7 @@ mod tests {
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
         database.put_vote(1, &openraft::Vote::new(1, 2)).unwrap();
-        fs::remove_file(dir.path().join(FILE)).unwrap();
+        fs::remove_file(dir.path().join(IDENTITY_FILE_NAME)).unwrap();
         assert!(identity(8).create(dir.path(), &database).is_err());
     }
 

@@ -21,6 +21,6 @@ pub(crate) struct LoadedLog {
     pub(crate) last_purged: Option<LogId>,
     pub(crate) last_log_id: Option<LogId>,
     pub(crate) departure: Option<Departure>,
-    /// Contiguous tail of the log, up to the cache size.
+    /// The newest entries of the log, without gaps, as many as fit in the cache.
     pub(crate) recent_entries: RecentEntries,
 }

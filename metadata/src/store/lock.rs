@@ -11,8 +11,9 @@ use tenfour_types::Scaled;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Waits until the file lock is free, because sled tries to take it only once. If the lock is still
-/// held after the timeout, returns anyway, and sled reports the error.
+/// Waits until the file lock is free, because sled does not retry if the file is locked. If the
+/// lock is still held after the timeout, this function returns anyway, and sled then reports the
+/// error.
 pub(super) fn wait_until_unlocked(path: &Path) {
     let deadline = Instant::now() + RELEASE_TIMEOUT.scaled();
     let is_locked = || {

@@ -21,19 +21,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::HistogramSnapshot;
 
-/// Byte limit for the entries in one message to a follower. The last entry may exceed this limit;
-/// the maximum message size allows for that.
+/// Byte limit for the entries in one message to a follower. The last entry may take the total over
+/// this limit. The maximum message size leaves space for that.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries per disk read.
 const READ_BATCH_ENTRIES: u64 = 64;
 /// Estimated size of an entry, excluding its batch of commands.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// A group's log and vote. A clone can read the log only until the next truncation.
+/// A group's log and vote. After one handle truncates the log, reads through its earlier clones
+/// return no entries.
 ///
 /// The reason is that openraft keeps a leader's replication readers running after the replica loses
 /// leadership. If the new leader then truncates and rewrites the log, those readers must not send
-/// the new entries as if they followed the ones already sent.
+/// the new entries as if they continued the old leader's log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: u16,
@@ -55,7 +56,7 @@ struct Log {
     first_index: u64,
     last_purged: Option<LogId>,
     /// Value of `last_purged` that has not been persisted yet.
-    unwritten_purge: Option<LogId>,
+    pending_purge: Option<LogId>,
     last_log_id: Option<LogId>,
     cache: RecentEntries,
     /// Number of times the log has been truncated.
@@ -63,8 +64,8 @@ struct Log {
 }
 
 impl Log {
-    /// Returns whether `index` is available to a reader that has seen `truncation_count`
-    /// truncations.
+    /// Returns whether the log has entry `index`, and has not been truncated since the reader
+    /// recorded `truncation_count`.
     fn is_available(&self, index: u64, truncation_count: u64) -> bool {
         truncation_count == self.truncation_count
             && index >= self.first_index
@@ -107,7 +108,7 @@ impl LogStore {
         let log = Log {
             first_index: last_purged.map_or(0, |purged_id| purged_id.index + 1),
             last_purged,
-            unwritten_purge: None,
+            pending_purge: None,
             last_log_id: last_log_id.or(last_purged),
             cache: recent_entries,
             truncation_count: 0,
@@ -126,8 +127,9 @@ impl LogStore {
         }
     }
 
-    /// Truncates entries that conflict with tables copied from another replica. Applied entries are
-    /// committed, so `last_applied` takes precedence.
+    /// Truncates entries that conflict with tables copied from another replica. `last_applied` is
+    /// the last entry in those tables. It is committed, so a different local entry at its index
+    /// must be removed.
     pub(crate) async fn truncate_conflicts(
         &mut self,
         last_applied: Option<LogId>,
@@ -169,7 +171,7 @@ impl LogStore {
         self.departure.map(|departure| departure.left_at_index)
     }
 
-    /// Returns a shared handle that always holds the last persisted vote.
+    /// Returns a shared handle to the last persisted vote.
     pub(crate) fn vote(&self) -> Arc<Mutex<Option<Vote>>> {
         Arc::clone(&self.vote)
     }
@@ -217,8 +219,8 @@ impl LogStore {
         self.database.free_disk_bytes().unwrap_or(u64::MAX)
     }
 
-    /// Reads the available entries in `start_index..end_index`. The result starts at `start_index`
-    /// or is empty.
+    /// Reads the entries in `start_index..end_index`, stopping once their size reaches `bytes_max`.
+    /// Returns nothing if the entry at `start_index` is unavailable.
     async fn read(
         &self,
         start_index: u64,
@@ -226,7 +228,7 @@ impl LogStore {
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
         let mut run = EntryRun::new(start_index, end_index, bytes_max);
-        while let Some(uncached_range) = self.read_cached(&mut run) {
+        while let Some(uncached_range) = self.extend_from_cache(&mut run) {
             // Read in batches, so that a long log need not fit in memory.
             let (batch_start, batch_end) = (
                 uncached_range.start,
@@ -261,7 +263,7 @@ impl LogStore {
 
     /// Extends `run` from the cache. If `run` first needs entries that are only on disk, returns
     /// their range. Holds the lock throughout, because appends evict cached entries.
-    fn read_cached(&self, run: &mut EntryRun) -> Option<Range<u64>> {
+    fn extend_from_cache(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
         if run.is_complete() || !log.is_available(run.next_index, self.truncation_count) {
             None
@@ -272,13 +274,13 @@ impl LogStore {
 
     /// Persists a pending purge. Must be called before every other write.
     ///
-    /// openraft purges the log before a snapshot's installation has finished, so the purge is
-    /// deferred until the next write. openraft issues no write during the installation, so a crash
+    /// openraft requests a purge before it has finished installing a snapshot, so this store defers
+    /// the purge until the next write. openraft issues no write during the installation, so a crash
     /// at that point leaves the old tables with their complete log. After a crash just after the
     /// installation, the next start repeats the purge.
-    async fn write_purge(&self) -> Result<(), StorageError> {
+    async fn persist_pending_purge(&self) -> Result<(), StorageError> {
         let group = self.group;
-        let Some(last_purged) = self.log.lock().unwritten_purge.take() else {
+        let Some(last_purged) = self.log.lock().pending_purge.take() else {
             return Ok(());
         };
         self.write(|completion| Request::Purge {
@@ -358,7 +360,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        self.write_purge().await?;
+        self.persist_pending_purge().await?;
         let (group, vote) = (self.group, *vote);
         self.write(|completion| Request::Vote {
             group,
@@ -389,7 +391,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.write_purge().await?;
+        self.persist_pending_purge().await?;
         let mut total_bytes = 0;
         {
             let mut log = self.log.lock();
@@ -418,7 +420,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.write_purge().await?;
+        self.persist_pending_purge().await?;
         let (group, first_removed_index) = (self.group, log_id.index);
         {
             let mut log = self.log.lock();
@@ -446,11 +448,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// The purge is persisted later, by [`LogStore::write_purge`].
+    /// The purge is persisted later, by [`LogStore::persist_pending_purge`].
     async fn purge(&mut self, last_purged: LogId) -> Result<(), StorageError> {
         let mut log = self.log.lock();
         log.cache.drop_before(last_purged.index + 1);
-        (log.first_index, log.last_purged, log.unwritten_purge) =
+        (log.first_index, log.last_purged, log.pending_purge) =
             (last_purged.index + 1, Some(last_purged), Some(last_purged));
         // Compare by index, because a conflicting entry may have a later term.
         log.last_log_id = log
@@ -461,7 +463,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// Approximate size of an entry, in memory and encoded.
+/// Estimates an entry's size in bytes. The estimate serves for both memory use and encoded size.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     ENTRY_OVERHEAD_BYTES
         + match &entry.payload {

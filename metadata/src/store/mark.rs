@@ -1,13 +1,13 @@
-//! Durability marks: a file next to the log store that records how far each log was durable, so
-//! that data lost by sled is detected.
+//! Durability marks: each group's last durable log index and vote, kept in a file outside sled.
+//! They reveal whether sled has lost data.
 //!
-//! sled treats a message with a bad checksum as the end of its log, and silently drops everything
-//! after it. A voter that forgets what it acknowledged breaks Raft, so each group's last index and
-//! vote are recorded here after every flush.
+//! sled treats a record with a bad checksum as the end of its own write-ahead log, and silently
+//! drops everything after it. A voter that forgets what it acknowledged breaks Raft, so each
+//! group's last index and vote are recorded here after every flush.
 //!
-//! Invariant: the marks never claim more than the log store holds. Marks are normally written
-//! without a sync, so a power cut may leave older, lower marks. Before a truncation, the marks must
-//! be lowered and synced.
+//! Invariant: a mark is never ahead of the log store. Marks are normally written without a sync, so
+//! a power cut may leave older, lower marks. Before a truncation, the marks must be lowered and
+//! synced.
 
 use crate::raft_types::Vote;
 use crate::store::StoreError;
@@ -20,11 +20,11 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-const FILE: &str = "mark";
+const MARKS_FILE_NAME: &str = "mark";
 /// The file is written in blocks of this size. No mark spans two blocks.
 const BLOCK_BYTES: usize = 4096;
-/// Number of consecutive groups whose marks share a block. At worst, their marks fill a little over
-/// half of the block.
+/// Number of consecutive groups whose marks share a block. At their largest encoded size, these
+/// marks fill a little over half of the block.
 const GROUPS_PER_BLOCK: u16 = 64;
 
 /// The vote and last log index that a group's log had durably reached.
@@ -49,7 +49,7 @@ impl Marks {
             .write(true)
             .create(true)
             .truncate(false)
-            .open(dir.join(FILE))?;
+            .open(dir.join(MARKS_FILE_NAME))?;
         let mut blocks = Vec::new();
         loop {
             let mut block = vec![0; BLOCK_BYTES];
@@ -73,12 +73,12 @@ impl Marks {
     /// Writes all marks, without a sync. The state that they record must already be durable in the
     /// log store.
     pub(super) fn write(&self) -> io::Result<()> {
-        let last_block = self
+        let last_block_number = self
             .groups
             .keys()
             .next_back()
             .map_or(0, |last_group| last_group / GROUPS_PER_BLOCK);
-        for block_number in 0..=last_block {
+        for block_number in 0..=last_block_number {
             let first_group = block_number * GROUPS_PER_BLOCK;
             let groups = self
                 .groups
@@ -100,8 +100,8 @@ impl Marks {
         Ok(())
     }
 
-    /// Durably lowers a group's mark. Must be called before the log is truncated from
-    /// `first_removed_index` on.
+    /// Durably lowers a group's mark. Must be called before removing the entries at and after
+    /// `first_removed_index`.
     pub(super) fn lower_mark(&mut self, group: u16, first_removed_index: u64) -> io::Result<()> {
         let mark = self.groups.entry(group).or_default();
         mark.last = mark.last.min(first_removed_index.checked_sub(1));
@@ -142,18 +142,18 @@ impl Marks {
     }
 }
 
-/// Returns the block with its checksum filled into the first bytes.
+/// Returns a copy of the block whose first four bytes hold the checksum of the rest.
 pub(crate) fn with_checksum(block: &[u8]) -> Vec<u8> {
-    let rest = block.get(CRC_BYTES..).unwrap_or_default();
-    [&checksum(&[], rest)[..], rest].concat()
+    let payload = block.get(CRC_BYTES..).unwrap_or_default();
+    [&checksum(&[], payload)[..], payload].concat()
 }
 
 pub(crate) fn decode(block: &[u8]) -> Option<BTreeMap<u16, Mark>> {
-    let (crc, rest) = block.split_first_chunk::<CRC_BYTES>()?;
-    if *crc != checksum(&[], rest) {
+    let (crc, payload) = block.split_first_chunk::<CRC_BYTES>()?;
+    if *crc != checksum(&[], payload) {
         return None;
     }
-    postcard::take_from_bytes(rest)
+    postcard::take_from_bytes(payload)
         .ok()
         .map(|(groups, _)| groups)
 }

@@ -7,9 +7,9 @@
 //! Every value has a CRC, and all are verified when the store is opened.
 //!
 //! A corrupt store is never repaired. A replica that lost any of its log must not vote, so it
-//! rejoins as a learner under a new id. Because sled treats corruption as the end of its log,
-//! [`mark`] separately records how far the log was durable. Applied entries stay in the [`archive`]
-//! for a while, for replicas that need to catch up.
+//! rejoins as a learner under a new id. sled silently drops everything after a corrupt record, so
+//! [`mark`] separately records each group's last durable log index. Applied entries stay in the
+//! [`archive`] for a while, for replicas that need to catch up.
 
 mod archive;
 mod checksum;

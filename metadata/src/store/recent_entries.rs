@@ -1,7 +1,7 @@
 //! In-memory cache of the newest entries of a group's log.
 //!
-//! Invariant: the entries are contiguous. After [`RecentEntries::shrink`] they fit the size limit,
-//! unless only the newest one is left.
+//! Invariant: the entries are contiguous. [`RecentEntries::shrink`] evicts the oldest entries until
+//! the rest fit the size limit, but always keeps the newest.
 
 use crate::raft_types::Entry;
 use std::collections::VecDeque;

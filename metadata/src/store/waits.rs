@@ -1,5 +1,5 @@
-//! Tracks how long a group's Raft core has been blocked on its log. The core does no other work
-//! while blocked, so a leader with a hung disk must be replaced.
+//! Tracks how long a group's Raft core (openraft's main task) has been blocked on log I/O. The core
+//! does no other work while blocked, so a leader with a hung disk must be replaced.
 
 use parking_lot::Mutex;
 use std::sync::Arc;

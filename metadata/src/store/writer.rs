@@ -23,7 +23,7 @@ use tokio::sync::{Notify, oneshot};
 const REQUESTS_PER_FLUSH_MAX: usize = 1024;
 /// Number of chunks of purged entries deleted between two flushes.
 const PURGE_BATCH_CHUNKS: usize = 128;
-/// Interval at which an idle writer continues a pending purge.
+/// Interval between purge batches while no write requests arrive.
 const PURGE_INTERVAL: Duration = Duration::from_millis(2);
 /// Number of flushes between checks that sled's `blobs/` directory is empty.
 const FLUSHES_PER_BLOB_CHECK: u64 = 1024;
@@ -76,13 +76,13 @@ pub(crate) struct Writer {
 #[derive(Default)]
 pub(crate) struct WriterFailure {
     error: OnceLock<StoreError>,
-    failure_notify: Notify,
+    notifier: Notify,
 }
 
 impl WriterFailure {
     pub(crate) async fn wait(&self) -> StoreError {
         loop {
-            let notification = self.failure_notify.notified();
+            let notification = self.notifier.notified();
             if let Some(error) = self.error.get() {
                 return error.clone();
             }
@@ -120,8 +120,8 @@ impl Writer {
         Arc::clone(&self.failure)
     }
 
-    /// Queues a request. If the thread has exited, drops the request's completion sender and
-    /// returns `false`.
+    /// Queues a request. Returns `false` if the writer thread has exited; the request's completion
+    /// sender is then dropped.
     pub(crate) fn queue(&self, request: Request) -> bool {
         self.requests.send(request).is_ok()
     }
@@ -221,7 +221,7 @@ impl WriterThread {
                 acknowledge(request, &result);
             }
             if result.is_err() {
-                self.failure.failure_notify.notify_waiters();
+                self.failure.notifier.notify_waiters();
                 return;
             }
         }
@@ -290,14 +290,14 @@ impl WriterThread {
         self.update_marks(batch).map_err(io_to_store_error)?;
         self.flush_count += 1;
         if self.flush_count.is_multiple_of(FLUSHES_PER_BLOB_CHECK) {
-            self.database.check_blobs()?;
+            self.database.check_no_blobs()?;
         }
         Ok(())
     }
 }
 
 impl WriterThread {
-    /// Records in the durability marks what the flush made durable.
+    /// Advances the durability marks to cover `batch`, which must already be synced.
     fn update_marks(&mut self, batch: &[Request]) -> std::io::Result<()> {
         for request in batch {
             match request {
@@ -323,8 +323,8 @@ impl WriterThread {
                     let mark = self.marks.groups.entry(*group).or_default();
                     mark.last = mark.last.max(Some(last_purged.index));
                 }
-                // Reset the mark again, because an append earlier in this batch may have just
-                // raised it, and the log has been removed.
+                // The group's log has been removed. Reset its mark again, because an append earlier
+                // in this batch may have just raised the mark.
                 Request::Leave {
                     group, departure, ..
                 } if departure.is_cleaned_up => {

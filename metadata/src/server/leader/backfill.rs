@@ -1,4 +1,5 @@
-//! One-time backfill of each metadata group's derived data, which tables from older versions lack.
+//! One-time backfill of each metadata group's derived data, which is missing from tables written by
+//! older releases.
 //!
 //! The derived data are the stripe table's secondary index and the bucket usage counters. The
 //! group's leader commits one command per batch of rows until all rows are processed. A new leader
@@ -59,13 +60,14 @@ impl Backfill {
     async fn run(self, core: Arc<ReplicaCore>, group_id: u16) {
         let required_level = INDEX_COMMAND_COUNTS.level_of(&(self.make_command)(0));
         loop {
-            // Wait for the feature level, since older replicas cannot decode the command.
+            // Wait until the cluster's feature level supports the command, since older replicas
+            // cannot decode it.
             let is_supported = || {
                 core.cluster
                     .local_view()
                     .is_ok_and(|view| view.overview.level >= required_level)
             };
-            // Look the group up each time, since it may move to other replicas and back.
+            // Look up the group on every iteration, since it may move to other replicas and back.
             let Some(group) = core
                 .group(group_id)
                 .filter(|_| core.is_leader(group_id) && is_supported())

@@ -2,12 +2,12 @@
 //! group slots to their desired disks, a few at a time.
 //!
 //! `tenfour_placement::next_moves` chooses the moves. The balancer has no persistent state: a new
-//! leader continues from the map. Each step names the map epoch that it was planned for, so that
-//! two leaders or a concurrent change cannot move a slot twice.
+//! leader continues from the map. Each step carries the map epoch that it was planned for. This
+//! keeps a slot from being moved twice, by two leaders or after a concurrent map change.
 //!
 //! Before each step, the balancer waits until all metadata groups have committed the last map
-//! change. It also waits until at most half of the allowed slot moves are still in progress. Moves
-//! to disks that have few incoming moves are exempt from the second wait.
+//! change. It also waits until at most half of the allowed slot moves are still in progress. This
+//! second condition does not apply to a move whose destination disk has few incoming moves.
 
 use crate::server::ReplicaCore;
 use crate::server::repair_rate::RepairRate;
@@ -23,16 +23,17 @@ use tenfour_types::{Level, Scaled};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Upper limit on the configured number of concurrent slot moves, so that one step fits in a log
 /// entry.
-const SLOTS_PER_STEP_MAX: usize = 32 << 10;
+const SLOT_MOVES_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
-    let mut last_balanced_state = None;
+    let mut last_state_without_moves = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if !core.is_leader(0) {
-            (last_balanced_state, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
+            (last_state_without_moves, *core.cluster.repair_rate.lock()) =
+                (None, RepairRate::default());
             continue;
         }
         {
@@ -51,7 +52,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         let current_state = Some((view.map.epoch, view.rebalance_rate));
         // An older replica would not support the command, and its map would diverge.
         let is_feature_level_too_low = view.overview.level == Level::FIRST;
-        if last_balanced_state == current_state
+        if last_state_without_moves == current_state
             || is_feature_level_too_low
             || !view.overview.groups_with_pending_fences.is_empty()
         {
@@ -64,7 +65,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             continue;
         };
         let Some(command) = command else {
-            last_balanced_state = current_state;
+            last_state_without_moves = current_state;
             continue;
         };
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -78,17 +79,17 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
 }
 
 /// Plans the next moves, if any. While more than half of the allowed moves are in progress, plans
-/// only a few extra ones.
+/// only moves to disks that have few incoming moves.
 fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterCommand> {
     let max_concurrent_moves = rate_limits.slots.map_or_else(
         || map.max_concurrent_moves(),
-        |slots| (slots as usize).min(SLOTS_PER_STEP_MAX),
+        |slots| (slots as usize).min(SLOT_MOVES_PER_STEP_MAX),
     );
     if max_concurrent_moves == 0 || map.groups.is_empty() {
         return None;
     }
-    let is_busy = map.slots_moving() > max_concurrent_moves / 2;
-    let plan = if is_busy {
+    let has_many_moves_in_progress = map.slots_moving() > max_concurrent_moves / 2;
+    let plan = if has_many_moves_in_progress {
         extra_moves(map, max_concurrent_moves)
     } else {
         next_moves(map, max_concurrent_moves)

@@ -1,6 +1,7 @@
 //! The failure detector, run by the leader of the cluster configuration group (group 0). It marks
-//! silent nodes down and later out, and marks responding nodes up. It also takes poisoned (failed)
-//! disks out of service, and ends the leases of silent gateways.
+//! nodes that send no heartbeats (silent nodes) as down and later as out, and marks responding
+//! nodes as up. It also takes poisoned (failed) disks out of service, and ends the leases of silent
+//! gateways.
 //!
 //! Heartbeats are kept in memory; only state changes are written to the log. A new leader has
 //! received no heartbeats, so all timeouts restart at its election. A node's down timeout is
@@ -9,14 +10,15 @@
 //!
 //! A silent node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps
 //! its shards), then *out* (its shards are rebuilt elsewhere). A node is marked out only if every
-//! placement group still has ten shards in service without it. With fewer, nothing can be rebuilt,
-//! and reassigning the node's slots would only make its shards harder to find. Only an operator can
-//! bring back a node that is out.
+//! placement group still has ten shards in service without it. With fewer shards, nothing can be
+//! rebuilt, and reassigning the node's slots would only make its shards harder to find. Only an
+//! operator can bring back a node that is out.
 //!
-//! Opening large disks can take a long time, so a node reports in its heartbeat that none of its
-//! disks is open yet. Such a node is marked down but never out, because it monitors its own disks
-//! and reports an unresponsive one as poisoned. Nodes that run an older release do not monitor
-//! their disks, and are marked out after six times the normal timeout.
+//! Opening large disks can take a long time. Meanwhile, the node's heartbeats report that none of
+//! its disks is open yet. Such a node is marked down but never out, because it monitors its own
+//! disks and reports an unresponsive one as poisoned. Nodes that run an older release do not
+//! monitor their disks. If such a node is still opening them after six times the normal out
+//! timeout, it is marked out.
 //!
 //! A silent gateway's lease must be ended, because the lease delays garbage collection of
 //! everything deleted since the gateway's last heartbeat. Ending it is safe even if the gateway was
@@ -37,20 +39,22 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{DiskId, LeaseId, Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Multiplies the out timeout for a node that is opening its disks and reports no per-disk status.
-/// Such a node must still be marked out eventually, since one of its disks may be hung.
+/// Factor applied to `HeartbeatTimeouts::out_after` for a node that is opening its disks and
+/// reports no per-disk status. Such a node must still be marked out eventually, since one of its
+/// disks may be hung.
 const OPENING_TIMEOUT_FACTOR: u32 = 6;
-/// Multiplies the down timeout for a node that has not yet sent a heartbeat to this leader.
+/// Factor applied to `HeartbeatTimeouts::down_timeout` for a node that has not yet sent a heartbeat
+/// to this leader.
 const NO_HEARTBEAT_TIMEOUT_FACTOR: u32 = 2;
 
 /// Heartbeat timeouts. The suspect timeout is not here, since it only affects status reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) struct HeartbeatTimeouts {
-    /// Silence after which a node is marked down.
+    /// Time without a heartbeat after which a node is marked down.
     pub(in crate::server) down_timeout: Duration,
-    /// Silence after which a node is marked out; `None` disables this.
+    /// Time without a heartbeat after which a node is marked out; `None` disables this.
     pub(in crate::server) out_after: Option<Duration>,
-    /// Silence after which a gateway's lease is ended; `None` disables this.
+    /// Time without a heartbeat after which a gateway's lease is ended; `None` disables this.
     pub(in crate::server) lease_timeout: Option<Duration>,
 }
 
@@ -74,7 +78,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             let heartbeats = core.cluster.heartbeats.lock();
             plan_node_and_disk_changes(
                 &view.map,
-                &Observations {
+                &HeartbeatObservations {
                     heartbeats: &heartbeats,
                     leadership_started_at,
                     now: Instant::now(),
@@ -110,14 +114,14 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
 }
 
 /// The heartbeats that the leader has received.
-struct Observations<'a> {
+struct HeartbeatObservations<'a> {
     heartbeats: &'a BTreeMap<NodeId, LastHeartbeat>,
     /// When this replica became the leader.
     leadership_started_at: Instant,
     now: Instant,
 }
 
-impl Observations<'_> {
+impl HeartbeatObservations<'_> {
     fn elapsed_since(&self, last_seen: Option<Instant>) -> Duration {
         self.now
             .saturating_duration_since(last_seen.unwrap_or(self.leadership_started_at))
@@ -126,7 +130,7 @@ impl Observations<'_> {
 
 fn plan_node_and_disk_changes(
     map: &ClusterMap,
-    observations: &Observations<'_>,
+    observations: &HeartbeatObservations<'_>,
     timeouts: HeartbeatTimeouts,
 ) -> Vec<ClusterCommand> {
     let mut commands = Vec::new();
@@ -144,7 +148,7 @@ fn plan_node_and_disk_changes(
             .next_if(|(other_node_id, _)| **other_node_id == node)
             .map(|(_, last_heartbeat)| last_heartbeat);
         let last_serving_at = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving_at);
-        let (silence, time_not_serving) = (
+        let (time_since_heartbeat, time_not_serving) = (
             observations.elapsed_since(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
             observations.elapsed_since(last_serving_at),
         );
@@ -153,9 +157,9 @@ fn plan_node_and_disk_changes(
         let is_stuck_opening = |out_timeout: Duration| {
             !reports_disk_status && time_not_serving > out_timeout * OPENING_TIMEOUT_FACTOR
         };
-        let is_past_out_timeout = timeouts
-            .out_after
-            .is_some_and(|out_timeout| silence > out_timeout || is_stuck_opening(out_timeout));
+        let is_past_out_timeout = timeouts.out_after.is_some_and(|out_timeout| {
+            time_since_heartbeat > out_timeout || is_stuck_opening(out_timeout)
+        });
         let down_timeout = if last_heartbeat.is_some() {
             timeouts.down_timeout
         } else {
@@ -198,7 +202,7 @@ pub(in crate::server) fn detect(
 ) -> Vec<ClusterCommand> {
     plan_node_and_disk_changes(
         map,
-        &Observations {
+        &HeartbeatObservations {
             heartbeats,
             leadership_started_at,
             now,
@@ -228,8 +232,9 @@ fn plan_lease_expiries(
 }
 
 /// Returns whether every placement group has ten shards in service, not counting down nodes or
-/// disks that are reported unhealthy. A stripe of any shape then lacks at most four shards. All 14
-/// slots count even where stripes are shortened, since older stripes may be full.
+/// disks that are reported unhealthy. Every stripe then lacks at most four shards, however many
+/// data shards it has. All 14 slots are checked even if new stripes use fewer, since older stripes
+/// may use them all.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_disks(map, heartbeats);
     // Shards written since a slot moved are only on its new disk; older shards may be on any of its
@@ -382,7 +387,7 @@ mod tests {
         }
 
         fn detect(&mut self) {
-            let observations = Observations {
+            let observations = HeartbeatObservations {
                 heartbeats: &self.heartbeats,
                 leadership_started_at: self.leadership_started_at,
                 now: self.now,
@@ -460,7 +465,11 @@ mod tests {
         leader.advance(1, &[]);
         assert_eq!(leader.state(5), NodeState::Up);
         leader.advance_while_opening(361, 5, &[]);
-        assert_eq!(leader.state(5), NodeState::Out, "a disk hangs");
+        assert_eq!(
+            leader.state(5),
+            NodeState::Out,
+            "a node that never finishes opening its disks is marked out"
+        );
     }
 
     #[test]
@@ -611,7 +620,7 @@ mod tests {
         assert_eq!(
             (leader.state(5), leader.count_in_state(NodeState::Up)),
             (NodeState::Down, 13),
-            "the node failed with the previous leader"
+            "a node that never contacts the new leader is marked down"
         );
         leader.advance(4, &[6]);
         assert_eq!(

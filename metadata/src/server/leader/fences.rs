@@ -2,8 +2,9 @@
 //! group (group 0), such as a new map epoch or configuration version. The driver commits fences to
 //! the other metadata groups, in order, and reports their completion to group 0.
 //!
-//! Every replica runs one task for each of those groups, but only the leader of group 0 acts.
-//! Fences are idempotent, so an old and a new leader may both send the same fence.
+//! Every replica runs one driver task for each of those groups. The tasks are idle unless the
+//! replica leads group 0. Fences are idempotent, so an old and a new leader may both send the same
+//! fence.
 
 use crate::server::ReplicaCore;
 use crate::state::pending_fences;

@@ -1,10 +1,10 @@
 //! Completes interrupted membership changes.
 //!
-//! A membership change has two steps: the first enters joint consensus, in which a group needs a
-//! majority of both the old and the new voters, and the second leaves it. Normally the requester
-//! takes the second step as soon as the first is committed. If the requester or the leader fails in
-//! between, the group would keep depending on removed replicas. The group's leader then takes the
-//! second step itself.
+//! A membership change has two steps. The first enters joint consensus, in which a group needs a
+//! majority of both the old and the new voters. The second leaves joint consensus. Normally the
+//! requester takes the second step as soon as the first is committed. If the requester or the
+//! leader fails in between, the group would keep depending on removed replicas. The group's leader
+//! then takes the second step itself.
 
 use crate::raft::Group;
 use crate::raft_types::LogId;
@@ -24,27 +24,29 @@ const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(in crate::server) struct JointConsensusMonitor(BTreeMap<u16, (LogId, Instant)>);
 
 impl JointConsensusMonitor {
-    /// Spawns the second step for groups in which it is overdue. Does not block.
+    /// Spawns a task to leave joint consensus for each group that has been in it for too long. Does
+    /// not block.
     pub(in crate::server) fn poll(&mut self, core: &Arc<ReplicaCore>, now: Instant) {
         for group in core.groups.iter() {
             let Some((log_id, _)) = committed_joint_config(&group) else {
                 self.0.remove(&group.id.0);
                 continue;
             };
-            let first_sighting = self.0.entry(group.id.0).or_insert((log_id, now));
-            if first_sighting.0 != log_id {
-                *first_sighting = (log_id, now);
+            let first_seen = self.0.entry(group.id.0).or_insert((log_id, now));
+            if first_seen.0 != log_id {
+                *first_seen = (log_id, now);
             }
-            if now.duration_since(first_sighting.1) > SECOND_STEP_TIMEOUT.scaled() {
-                *first_sighting = (log_id, now);
+            if now.duration_since(first_seen.1) > SECOND_STEP_TIMEOUT.scaled() {
+                *first_seen = (log_id, now);
                 tokio::spawn(complete_membership_change(Arc::clone(core), group.id));
             }
         }
     }
 }
 
-/// Takes the second step and returns whether it succeeded. Does nothing while another membership
-/// change is running, since that change starts from the current configuration anyway.
+/// Makes the group leave joint consensus, and returns whether that succeeded. Does nothing while
+/// another membership change is running, since that change starts from the current configuration
+/// anyway.
 async fn complete_membership_change(core: Arc<ReplicaCore>, group: MetaGroupId) -> bool {
     let lock_result = core
         .membership_locks
@@ -116,12 +118,12 @@ mod tests {
                             .len()
                             == 2
                     };
-                    let is_done = |metrics: &openraft::RaftMetrics<_, _>| {
+                    let is_joint_or_deposed = |metrics: &openraft::RaftMetrics<_, _>| {
                         is_joint(metrics) || metrics.state != ServerState::Leader
                     };
                     let metrics = raft
                         .wait(Some(TIMEOUT))
-                        .metrics(is_done, "the first step")
+                        .metrics(is_joint_or_deposed, "the first step")
                         .await
                         .unwrap();
                     if is_joint(&metrics) {
@@ -174,7 +176,7 @@ mod tests {
             }
         };
         // Every command gets a response, including those in flight while the leader steps down.
-        let redirect_probe = async {
+        let commit_until_redirected = async {
             let command = ClusterCommand::RemoveUser {
                 access_key: "nobody".to_owned(),
             };
@@ -191,7 +193,7 @@ mod tests {
             }
         };
         let redirect_leader = timeout(TIMEOUT, async {
-            futures::join!(completion, redirect_probe).1
+            futures::join!(completion, commit_until_redirected).1
         })
         .await
         .unwrap();

@@ -2,15 +2,15 @@
 //!
 //! **Rejoining safely.** A replica that leaves a group keeps only its vote. If it returned as a
 //! voter with an empty log, it could help elect a leader that lacks entries which the replica had
-//! acknowledged. The replica therefore records a log index at which it was not a member. It takes
-//! no part in elections until its log has a later entry that makes it a member again
-//! (`Group::may_vote`).
+//! acknowledged. When it leaves, the replica therefore records the index of a membership entry that
+//! excludes it. It takes no part in elections until its log has a later entry that makes it a
+//! member again (`Group::may_vote`).
 //!
 //! **When a group may be removed.** The replica first stops accepting the group's messages from
 //! peers, and then asks the leader for the members. It removes the group only if the replica itself
-//! is not listed. Any entry that the replica accepted as a member was sent before that query, so a
-//! leader that still relies on the replica would list it. No data that a leader relies on is ever
-//! removed.
+//! is not listed. Every entry that the replica has acknowledged was sent before that query. If a
+//! leader still relies on those acknowledgements, its response therefore lists the replica. No data
+//! that a leader relies on is ever removed.
 
 use crate::raft::Group;
 use crate::server::ReplicaCore;
@@ -23,14 +23,14 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks for groups that have moved away. It is short, because a group that keeps
-/// running here would start an election. The higher vote from that election would disrupt the group
-/// if it later moved back.
+/// Interval between checks for groups that have moved away. It is short, because this replica would
+/// start an election in a removed group that kept running. The higher vote from that election would
+/// disrupt the group if it later moved back.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Poll interval while waiting for readers to release a removed group's tables. Only exports hold
-/// them for long.
+/// Poll interval while waiting for readers to release a removed group's tables. Only backup exports
+/// hold the tables for long.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
@@ -129,8 +129,8 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
     }
 }
 
-/// Starts an empty group whose leader has contacted this replica. Skips a group created by a split,
-/// which starts from the split's copy of its parent instead.
+/// Starts an empty group whose leader has contacted this replica. Skips a group that a split
+/// creates on this replica, because that group starts from the local copy of its parent.
 async fn start_group(
     core: &ReplicaCore,
     factory: &GroupFactory,

@@ -20,7 +20,8 @@ use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_metadata_client::net::Kind;
 use tenfour_types::MetaGroupId;
 
-/// Returns the error for a request to a group that this replica does not host.
+/// Returns the error for a request to a group that this replica does not host. If a peer is
+/// replicating the group to this replica, also requests that the group be started here.
 pub(super) fn not_hosted_error(
     core: &ReplicaCore,
     kind: Kind,

@@ -4,7 +4,7 @@
 //! The mover has no persistent state. Each step follows from the current membership as reported by
 //! the group's own leader, so a new leader of group 0 can resume after any failure. Late or
 //! duplicate requests have no effect. The mover's only in-memory state is its record of stalled
-//! moves ([`StalledMoves`]), which it cancels with the same command as an operator.
+//! moves ([`StalledMoves`]). It cancels a stalled move with the command that an operator would use.
 
 use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
@@ -107,8 +107,8 @@ async fn execute_step(
     let GroupMove {
         group, from, to, ..
     } = *group_move;
-    // No members are reported during a membership change. Wait for its requester or the group's
-    // leader to complete it.
+    // `confirmed_members` returns `None` during a membership change. Wait until the change's
+    // requester or the group's leader completes it.
     let Some(members) = metadata.confirmed_members(group).await? else {
         return Ok(());
     };
@@ -118,7 +118,8 @@ async fn execute_step(
             if !stalled_moves.was_last_step_rejected() {
                 tracing::info!(%group, from, to, "moving a metadata group");
             }
-            // The learner may take long to catch up with a large group.
+            // The learner may take a long time to catch up with a large group, so stop waiting if
+            // the move ends.
             tokio::select! {
                 result = metadata.add_learner_to_group(group, to, address) => result?,
                 () = wait_until_move_ends(core, group_move) => return Ok(()),
@@ -256,7 +257,7 @@ async fn rebalance(
     let purged_index = status
         .group(MetaGroupId(0))
         .map_or(0, |group_status| group_status.purged_index);
-    let is_ready = |groups: &[GroupStatus]| {
+    let has_caught_up_with_group_0 = |groups: &[GroupStatus]| {
         groups.iter().any(|group_status| {
             group_status.group.0 == 0
                 && group_status.applied_index >= purged_index
@@ -266,7 +267,7 @@ async fn rebalance(
     let ready_replicas = status
         .replicas
         .iter()
-        .filter(|(_, replica)| is_ready(&replica.groups));
+        .filter(|(_, replica)| has_caught_up_with_group_0(&replica.groups));
     let is_eligible =
         |id: &u64| core.member(*id).is_some() && !stalled_moves.should_avoid(*id, Instant::now());
     let eligible_hosts: BTreeSet<u64> = ready_replicas
@@ -345,11 +346,12 @@ mod tests {
                 (StalledMoves::default(), Instant::now(), 0u32);
             while locations(core).current_move.as_ref() == Some(&group_move) {
                 let now = started + elapsed_minutes * Duration::from_secs(60);
-                let _rejected =
+                let _step_result =
                     advance_move(core, &metadata, &group_move, &mut stalled_moves, now).await;
                 elapsed_minutes += 1;
             }
-            // The replica's own mover, which has not timed out yet, completes the rollback.
+            // The server's background mover task, which runs on the real clock, completes the
+            // rollback.
             while locations(core).current_move.is_some() {
                 sleep(POLL_INTERVAL).await;
             }

@@ -34,7 +34,8 @@ pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
 }
 
 /// Returns the next group to move, with its source and destination replicas. A move is planned only
-/// if the source hosts at least two more groups than the destination. Prefers the newest group.
+/// if the source hosts at least two more groups than the destination. Among the groups that can
+/// move, picks the one with the highest id.
 pub(super) fn next_move(
     group_locations: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,
@@ -100,14 +101,14 @@ mod tests {
     }
 
     struct Simulation {
-        group_0: MemoryTable,
+        cluster_table: MemoryTable,
         members: Members,
     }
 
     impl Simulation {
         fn new() -> Self {
             let mut simulation = Self {
-                group_0: MemoryTable::default(),
+                cluster_table: MemoryTable::default(),
                 members: members(&[1, 2, 3], &[]),
             };
             simulation.apply_command(&ClusterCommand::Bootstrap {
@@ -119,13 +120,13 @@ mod tests {
         }
 
         fn apply_command(&mut self, command: &ClusterCommand) {
-            let _reply = apply_cluster(&mut self.group_0, None, command)
+            let _reply = apply_cluster(&mut self.cluster_table, None, command)
                 .unwrap()
                 .reply;
         }
 
         fn current_move(&self) -> Option<GroupMove> {
-            locations(&self.group_0).unwrap()?.current_move
+            locations(&self.cluster_table).unwrap()?.current_move
         }
 
         /// Returns the request that a leader with an up-to-date view would send.
@@ -220,7 +221,9 @@ mod tests {
                     .for_each(|request| simulation.apply_request(request));
             }
             assert_eq!(simulation.current_move(), None, "seed {seed}");
-            let recorded_locations = locations(&simulation.group_0).unwrap().unwrap_or_default();
+            let recorded_locations = locations(&simulation.cluster_table)
+                .unwrap()
+                .unwrap_or_default();
             let recorded_replicas = recorded_locations
                 .groups
                 .get(&MetaGroupId(1))
@@ -291,13 +294,13 @@ mod tests {
 
     #[test]
     fn groups_rebalance_until_loads_differ_by_at_most_one() {
-        for (host_count, total_groups) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
+        for (host_count, total_group_count) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
             let hosts: BTreeSet<u64> = (1..=host_count).collect();
             let initial_location = || Location {
                 replicas: [1, 2, 3].into(),
                 membership_index: 1,
             };
-            let mut groups: BTreeMap<_, _> = (1..=total_groups)
+            let mut groups: BTreeMap<_, _> = (1..=total_group_count)
                 .map(|group| (MetaGroupId(group), initial_location()))
                 .collect();
             let mut move_count = 0;
@@ -306,7 +309,7 @@ mod tests {
                 assert!(replicas.remove(&from) && replicas.insert(to));
                 move_count += 1;
                 assert!(
-                    move_count <= 3 * usize::from(total_groups),
+                    move_count <= 3 * usize::from(total_group_count),
                     "rebalancing does not converge"
                 );
             }
@@ -322,7 +325,7 @@ mod tests {
             );
             assert!(
                 max_load <= min_load + 1,
-                "{total_groups} groups on {} hosts: {min_load} to {max_load}",
+                "{total_group_count} groups on {} hosts: {min_load} to {max_load}",
                 hosts.len()
             );
             assert!(groups.values().all(|group| group.replicas.len() == 3));

@@ -15,13 +15,13 @@ use tenfour_types::Scaled;
 const ABORT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may be
 /// able to reach that replica even though the moved group's leader cannot. Without this period, the
-/// leader of group 0 would start the same move again.
+/// leader of group 0 would immediately start the same move again.
 const DESTINATION_AVOIDANCE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Stalled moves seen by the leader of group 0 since its election.
 #[derive(Default)]
 pub(super) struct StalledMoves {
-    /// The move whose latest steps were rejected, and the time of the first rejection.
+    /// The move whose steps are being rejected, and the time of the first consecutive rejection.
     rejected_move: Option<(GroupMove, Instant)>,
     /// Destinations of aborted moves, with the time of the abort.
     aborted_destinations: BTreeMap<u64, Instant>,

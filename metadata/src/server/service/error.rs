@@ -13,7 +13,7 @@ pub(in crate::server) enum ConnectionError {
     #[error(transparent)]
     Hello(#[from] HelloError),
     #[error(transparent)]
-    Keys(#[from] EncryptionSetupError),
+    EncryptionSetup(#[from] EncryptionSetupError),
     #[error("connection closed before its handshake: too many unauthenticated connections")]
     Evicted,
     #[error("the peer did not complete the handshake in time")]

@@ -6,9 +6,9 @@
 //! index that the client obtained from the leader. Groups 1..n can also export only the changes
 //! since an earlier snapshot.
 //!
-//! The response includes the number of the last fence (a change in group 0 that every other
-//! metadata group also commits). The client compares these numbers to check that its snapshots of
-//! all groups are consistent.
+//! A fence is a change in group 0 that every other metadata group also commits. The response
+//! includes the number of the group's last fence. The client compares these numbers to check that
+//! its snapshots of all groups are consistent.
 //!
 //! An export ends when its connection closes, when the client ends it, or after a day without
 //! requests.
@@ -66,7 +66,7 @@ pub(in crate::server) async fn serve_export_request(request: Request) {
                 .core
                 .group(request.frame.group)
                 .map(|group| group.state_machine.tables());
-            // Best effort: the next trim request removes whatever is left.
+            // Ignore errors: the next trim request removes the remaining change log entries.
             tokio::task::spawn_blocking(move || {
                 if let Some(Tables::Index(store)) = tables.as_deref() {
                     let _ = store.trim_change_log(last_index);
@@ -166,7 +166,7 @@ async fn start_export_with_options(request: Request, options: ExportOptions) {
     }
 }
 
-/// Responds with the export's id and position, then serves its chunks.
+/// Responds with the export's id, applied index and last fence number, then serves its chunks.
 async fn stream_export(
     request: Request,
     (mut stream, applied_index, fence_number): (SnapshotStream, u64, u64),

@@ -2,8 +2,8 @@
 //! request, for the data needed to join.
 //!
 //! The process that embeds this server supplies a `JoinHandler`, which validates the token and
-//! builds the response. The handler is external because only that process has the configuration and
-//! the keys.
+//! builds the response. This crate cannot do so itself, because it has neither the process's
+//! configuration nor its keys.
 
 use super::error::ConnectionError;
 use crate::raft::{RequestError, enqueue_response};

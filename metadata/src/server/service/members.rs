@@ -60,10 +60,10 @@ fn current_voter_sets(group: &Group) -> Vec<BTreeSet<u64>> {
         .clone()
 }
 
-/// Returns the voters after a change. If an earlier change was interrupted, the starting point is
-/// that change's new voter set. The exception is a request that only removes the replica that was
-/// joining. Such a request rolls the interrupted change back, so the replica that was to be
-/// replaced stays a voter.
+/// Returns the voters after a change. If an earlier change was interrupted, this change normally
+/// starts from that change's new voter set. A request that adds no voter and removes the joining
+/// replica starts from the old voter set instead. This rolls the interrupted change back, so the
+/// outgoing replica stays a voter.
 fn voters_after_change(
     voter_sets: &[BTreeSet<u64>],
     added_voter: Option<u64>,
@@ -199,12 +199,12 @@ async fn apply_change(
         MembersRequest::ChangeVotersIfUnchanged {
             membership_index: expected_index,
             added: added_voter,
-            removed: removed_ids,
+            removed: removed_id,
         } => {
             let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
                 (_, current_index) if current_index == expected_index => {
-                    replace_voters(group, added_voter, BTreeSet::from([removed_ids])).await
+                    replace_voters(group, added_voter, BTreeSet::from([removed_id])).await
                 }
                 _ => Ok(()),
             }
@@ -228,7 +228,8 @@ async fn apply_change(
     })
 }
 
-/// Checks that the replica at `address` has this id and may join the group, and returns it.
+/// Checks that the replica at `address` has this id and may join the group. Returns its address and
+/// incarnation.
 async fn validate_new_member(
     core: &ReplicaCore,
     group: &Group,
@@ -245,8 +246,8 @@ async fn validate_new_member(
     Ok(learner)
 }
 
-/// Retries while openraft rejects the change because an earlier change is uncommitted. That change
-/// may be another operator's, or one that a new leader found in its log.
+/// Retries while openraft rejects the change because an earlier change is uncommitted. The earlier
+/// change may come from another operator, or from the previous leader's log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
     attempt_change: impl Fn() -> F,
@@ -360,9 +361,9 @@ async fn apply_replacement(
     }
     let voter_sets = current_voter_sets(group);
     let is_voter = |lost_id: &u64| voter_sets.iter().any(|voters| voters.contains(lost_id));
-    // If the lost replica was only a learner, its replacement stays a learner. This rule applies
-    // only if group locations are being recorded, because after a restore all joining replicas must
-    // become voters.
+    // If the lost replica was only a learner, its replacement stays a learner. This applies only if
+    // groups may be hosted on a subset of the replicas. After a restore they may not, and all
+    // joining replicas must become voters.
     if !replacement.lost_ids.is_empty()
         && !replacement.lost_ids.iter().any(is_voter)
         && has_group_locations(core)
@@ -383,9 +384,9 @@ fn has_group_locations(core: &ReplicaCore) -> bool {
 /// openraft would rewrite the membership and restart all of the group's replication, including any
 /// snapshot transfer to the learner.
 ///
-/// openraft's own check for having caught up requires only a small lag, which even an empty learner
-/// satisfies if the group is new. Such a learner could become a voter before it runs the group or
-/// is allowed to vote. One more failure would then cost the group its majority. This function
+/// openraft considers a learner caught up once it lags by only a few entries. In a new group, that
+/// is true even of an empty learner. Such a learner could become a voter before it runs the group
+/// or is allowed to vote. One more failure would then cost the group its majority. This function
 /// therefore also waits until the learner has the log entry that added it.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
     let max_lag = group.raft.config().replication_lag_threshold;
@@ -402,7 +403,7 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             .raft
             .with_raft_state(|state| *state.membership_state.effective().log_id())
             .await?;
-        let is_done = |metrics: &RaftMetrics<u64, Replica>| {
+        let should_stop_waiting = |metrics: &RaftMetrics<u64, Replica>| {
             let Some(replication_progress) = &metrics.replication else {
                 return true;
             };
@@ -418,7 +419,7 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
         let wait_result = group
             .raft
             .wait(None)
-            .metrics(is_done, "the learner has caught up")
+            .metrics(should_stop_waiting, "the learner has caught up")
             .await;
         if wait_result
             .map_err(|_| ChangeError::Fatal(Fatal::Stopped))?
@@ -459,11 +460,11 @@ enum MemberError {
         address: HostPort,
     },
     #[error(
-        "the new replica has {replica_groups} metadata groups for objects, but the cluster has only {cluster_groups}"
+        "the new replica has {replica_group_count} metadata groups for objects, but the cluster has only {cluster_group_count}"
     )]
     TooManyGroups {
-        replica_groups: u16,
-        cluster_groups: usize,
+        replica_group_count: u16,
+        cluster_group_count: usize,
     },
 }
 
@@ -473,13 +474,13 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the lost member that the replica with the new `id` replaces: the member at whose address
-/// the new replica responds. Returns `None` if the group needs no change.
+/// Finds the lost member that the new replica `id` replaces. That is the member whose address the
+/// new replica now uses. Returns `None` if the group needs no change.
 ///
-/// Several replicas may lose their stores together and choose the same new id. Group 0 admits one
-/// of them. Groups 1..n accept that replica, even if its old id is no longer among their members.
-/// These groups reject every replica that group 0 has not admitted, since a removed replica keeps
-/// trying to rejoin for as long as it runs.
+/// Several replicas may lose their stores together and choose the same new id. Group 0 admits only
+/// one of them. Groups 1..n accept the admitted replica, even if its old id is no longer among
+/// their members. Groups 1..n reject every replica that group 0 has not admitted, since a removed
+/// replica keeps trying to rejoin for as long as it runs.
 async fn find_replacement(
     core: &ReplicaCore,
     group: &Group,
@@ -497,15 +498,15 @@ async fn find_replacement(
     let is_admitted = |response: &GreetedPeer| {
         admitted_incarnation.is_none_or(|incarnation| incarnation == response.incarnation)
     };
-    let responses_at_other_addresses =
+    let responses_at_other_members_addresses =
         || responses.iter().filter(|(member_id, ..)| *member_id != id);
     let Some((_, lost_member, new_member)) =
-        responses_at_other_addresses().find(|(.., response)| is_admitted(response))
+        responses_at_other_members_addresses().find(|(.., response)| is_admitted(response))
     else {
         let response_at_own_address = responses
             .iter()
             .find(|(member_id, _, response)| *member_id == id && is_admitted(response));
-        return if responses_at_other_addresses().next().is_some() {
+        return if responses_at_other_members_addresses().next().is_some() {
             Err(MemberError::IdInUse(id))
         } else if (is_object_metadata_group && has_group_locations(core))
             || current_voter_sets(group)
@@ -526,19 +527,19 @@ async fn find_replacement(
             Err(MemberError::UnknownAddress(id))
         };
     };
-    let was_member = new_member
+    let already_lists_itself_as_member = new_member
         .greeting
         .members
         .iter()
         .any(|(member_id, _)| *member_id == id);
-    if admitted_incarnation.is_none() && was_member {
+    if admitted_incarnation.is_none() && already_lists_itself_as_member {
         return Err(MemberError::Removed(id));
     }
     let replica = Replica {
         address: lost_member.address.clone(),
         incarnation: new_member.incarnation,
     };
-    let matching_responses = responses_at_other_addresses()
+    let matching_responses = responses_at_other_members_addresses()
         .filter(|(.., response)| response.incarnation == new_member.incarnation);
     let lost_ids = matching_responses
         .map(|(member_id, ..)| *member_id)
@@ -546,8 +547,8 @@ async fn find_replacement(
     Ok(Some(Replacement { replica, lost_ids }))
 }
 
-/// Returns the members at whose addresses a replica with this `id` responds. Also tries the address
-/// that group 0 has recorded for `id`.
+/// Greets each member's address, and returns the members whose address is now used by replica `id`.
+/// Also tries the address that group 0 has recorded for `id`.
 async fn greet_members(
     core: &ReplicaCore,
     group: &Group,
@@ -594,14 +595,14 @@ async fn greet_and_validate(
         .cluster
         .local_view()
         .map_or(0, |view| view.overview.index_groups.len());
-    let (replica_groups, cluster_groups) = (
+    let (replica_group_count, cluster_group_count) = (
         response.greeting.index_group_count,
         core.index_groups().count().max(known_group_count),
     );
-    if usize::from(replica_groups) > cluster_groups {
+    if usize::from(replica_group_count) > cluster_group_count {
         return Err(MemberError::TooManyGroups {
-            replica_groups,
-            cluster_groups,
+            replica_group_count,
+            cluster_group_count,
         });
     }
     Ok(Replica {

@@ -1,7 +1,7 @@
 //! The listener and its connections: authentication, peer roles and request dispatch.
 //!
 //! Commands and reads for metadata groups 1..n are queued directly on their group, without spawning
-//! a task. The group's task that completes them enqueues the response. All other requests are
+//! a task. The group's own task executes them and enqueues the responses. All other requests are
 //! rarer, and each runs in its own task, so that it does not block the connection.
 
 mod error;
@@ -156,8 +156,8 @@ async fn serve_connection(
     result
 }
 
-/// Returns the connection's role. A replica that lost its store is not a peer, whatever its id. It
-/// is treated as a client, which lets it query the members and discover the loss.
+/// Returns the connection's role. A replica that lost its store but kept its id is treated as a
+/// client rather than a peer. It can then query the members and discover the loss.
 fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
     match peer_hello.role {
         Role::Replica { id, incarnation }
@@ -167,8 +167,7 @@ fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
         {
             tracing::warn!(
                 id,
-                "not accepting a replica as a peer: it lost its store and came back under its old \
-                 id"
+                "rejected a metadata replica as a peer: it lost its store and restarted with its old id"
             );
             Role::Client
         }
@@ -235,15 +234,16 @@ impl Connection {
                 Some(query) => self.submit_read(&frame, ReadQuery::Cluster(query)),
                 None => self.reject(id, group, "the metadata replica failed to decode the query"),
             },
-            // Answered without a task, since every round of reads waits for it.
+            // Respond without spawning a task, since every batch of linearizable reads on the
+            // leader waits for this confirmation.
             Kind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
                 _ if raft_group.is_paused() => {
                     self.reject(id, group, "this replica is leaving the group");
                 }
                 Some(leader_vote) => {
-                    let follows = raft_group.follows(leader_vote);
+                    let is_following = raft_group.follows(leader_vote);
                     self.outbox
-                        .enqueue(|out| Frame::write(out, id, Kind::Done, group, &follows));
+                        .enqueue(|out| Frame::write(out, id, Kind::Done, group, &is_following));
                     self.outbox.try_flush();
                 }
                 None => self.reject(id, group, "failed to decode the vote"),
@@ -409,8 +409,8 @@ impl Connection {
             });
         } else {
             // A leader without a quorum may have been replaced, so it must not accept the
-            // heartbeat. It does not know its successor either. The node must find the new leader
-            // itself, or that leader will mark it down.
+            // heartbeat. It does not know its successor either. Return an error, so that the node
+            // searches for the new leader before that leader marks it down.
             let error = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
             self.outbox.enqueue(|out| error.write(out, id, 0));
         }
@@ -498,8 +498,8 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     }
 }
 
-/// Responds when the map or the configuration is newer than the client's. The response is only a
-/// hint, since it reflects what this replica has applied.
+/// Responds when the map or the configuration is newer than the client's, or after `WATCH_TIMEOUT`.
+/// The response is only a hint, since this replica may lag behind the leader.
 async fn handle_watch(request: &Request) {
     let Some((epoch, config_version)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");
@@ -546,13 +546,13 @@ fn handle_status(request: &Request) {
         return request.respond(&(status.replica, replica_metrics(&request.core)));
     }
     let (now, groups) = (Instant::now(), &request.core.groups);
-    let flush_waits = groups.iter().map(|group| {
+    let flush_stall_durations = groups.iter().map(|group| {
         (
             group.id,
             group.state_machine.tables().flush_stall_duration(now),
         )
     });
-    request.respond(&(status, flush_waits.collect::<Vec<_>>()));
+    request.respond(&(status, flush_stall_durations.collect::<Vec<_>>()));
 }
 
 fn replica_metrics(core: &ReplicaCore) -> ReplicaMetrics {

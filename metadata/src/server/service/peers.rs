@@ -21,8 +21,8 @@ const SNAPSHOT_IDLE_TIMEOUT: Duration = RESUME_TIMEOUT;
 /// Free disk space that must remain after receiving snapshots, because the replica exits if it
 /// cannot write its log.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// How long a group rejects snapshots after running out of disk space, since every retry starts
-/// from the beginning.
+/// How long a group rejects snapshots after running out of disk space. Immediate retries would be
+/// wasteful, since each restarts the transfer from the beginning.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A snapshot being received.
@@ -71,8 +71,8 @@ fn disk_full_error() -> io::Error {
     )
 }
 
-/// A group's incoming snapshot. Shared with the writer thread, so that a write in progress is not
-/// lost if the connection breaks.
+/// A group's incoming snapshot. Shared with the blocking task that writes each chunk, so that a
+/// write in progress is not lost if the connection breaks.
 type SnapshotSlot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The snapshots being received, for all groups.
@@ -299,7 +299,8 @@ mod tests {
     use tokio::sync::oneshot;
     use tokio::time::{sleep, timeout};
 
-    /// With openraft's timers alone, a follower would start an election after two seconds.
+    /// With openraft's timers alone, a follower would start an election after two seconds without a
+    /// message. The test waits for a follower to stay idle for four.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn idle_group_keeps_leader_without_openraft_heartbeats() {
         let dir = tempfile::tempdir().unwrap();
@@ -338,7 +339,7 @@ mod tests {
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 
-    /// Blocks the Raft cores, as a log flush does.
+    /// The test blocks every replica's Raft core, to simulate a slow log flush.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn leadership_check_bypasses_blocked_cores_and_fails_after_new_vote() {
         let dir = tempfile::tempdir().unwrap();

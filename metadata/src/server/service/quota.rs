@@ -1,9 +1,10 @@
 //! Size limit for the configuration. It applies below cluster feature level 4, where all buckets
-//! and users are sent in a single message. If the configuration exceeded the message size, even
-//! requests to remove buckets or users would fail.
+//! and users are sent in a single message. If the configuration exceeded the maximum message size,
+//! even requests to remove buckets or users would fail.
 //!
 //! The leader checks the limit before it proposes a command, so the check need not be deterministic
-//! across replicas. The limit is below the message size, to leave headroom for commands in flight.
+//! across replicas. The limit is below the maximum message size, to leave headroom for commands in
+//! flight.
 
 use crate::server::ReplicaCore;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
@@ -89,8 +90,8 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
         _ => return true,
     };
     let users = config.users.values().chain(new_user);
-    // Assume that every bucket has the longest owner key, since any user may inherit a bucket when
-    // its owner is removed.
+    // Assume that every bucket is owned by the user with the longest access key, since any user may
+    // inherit a bucket when its owner is removed.
     let owner_bytes = users
         .clone()
         .map(|user| user.access_key.len())

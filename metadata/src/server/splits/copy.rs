@@ -31,8 +31,8 @@ const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
 const COPY_BYTES_PER_SECOND_MAX: u64 = 128 << 20;
-/// After this many bytes, the copy pauses for as long as it has worked, which leaves half of the
-/// CPU time to clients.
+/// After reading this many bytes, the copy pauses for at least as long as the read took, which
+/// leaves half of the CPU time to clients.
 const BYTES_BETWEEN_PAUSES: u64 = 1 << 20;
 
 /// Failure to create or advance a copy.
@@ -164,9 +164,9 @@ impl GroupCopy {
                     let split_index = split_log_index(table, self.child)?;
                     Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
                 })?;
-            // The copy is already past the split entry, because it was made before this replica
-            // learned from group 0 that the keys were divided. The child's rows may already have
-            // been deleted from such a copy.
+            // The copy is already past the split entry. This happens if the copy was made after the
+            // keys were divided, but before this replica learned of that from group 0. The child's
+            // rows may already have been deleted from such a copy.
             if is_split_applied && self.applied_index > target_index {
                 return Err(CopyError::LogGap);
             }
@@ -275,10 +275,10 @@ impl Read for ThrottledReader {
         self.bytes_since_pause += bytes_read as u64;
         if self.bytes_since_pause >= BYTES_BETWEEN_PAUSES {
             let busy_time = self.last_pause_ended_at.elapsed();
-            let min_duration = Duration::from_secs_f64(
+            let min_duration_at_rate_limit = Duration::from_secs_f64(
                 self.bytes_since_pause as f64 / COPY_BYTES_PER_SECOND_MAX as f64,
             );
-            std::thread::sleep(busy_time.max(min_duration.saturating_sub(busy_time)));
+            std::thread::sleep(busy_time.max(min_duration_at_rate_limit.saturating_sub(busy_time)));
             (self.last_pause_ended_at, self.bytes_since_pause) = (Instant::now(), 0);
         }
         Ok(bytes_read)

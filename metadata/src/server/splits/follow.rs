@@ -24,7 +24,7 @@ use tokio::task::{JoinError, JoinSet, spawn_blocking};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before a retry after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for reporting the copy to group 0, after which the report is retried.
+/// Timeout for telling group 0 whether this replica has a copy, after which the report is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
@@ -35,7 +35,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFac
         timeout: REPORT_TIMEOUT,
     };
     let mut split_worker = SplitWorker {
-        groups_with_driver: core.index_groups().collect(),
+        groups_with_fence_driver: core.index_groups().collect(),
         core,
         factory,
         metadata: Metadata::unconnected(&config),
@@ -89,12 +89,12 @@ struct SplitWorker {
     /// Whether all stale copies have been removed.
     has_removed_stale_copies: bool,
     /// Groups that have a fence driver: those known at startup, and those added since.
-    groups_with_driver: BTreeSet<MetaGroupId>,
+    groups_with_fence_driver: BTreeSet<MetaGroupId>,
     /// Fence drivers of the groups added since startup.
     fence_drivers: JoinSet<()>,
 }
 
-/// Tells a blocking thread to stop when the task that waits for the thread drops this guard.
+/// Sets a stop flag when dropped, so that a blocking thread stops once no task waits for it.
 #[derive(Default)]
 struct StopOnDrop(Arc<AtomicBool>);
 
@@ -145,7 +145,7 @@ impl SplitWorker {
     /// even if it cannot start that group locally, since every bucket and user change waits until
     /// all groups have committed its fence.
     fn spawn_fence_driver(&mut self, group: MetaGroupId) {
-        if self.groups_with_driver.insert(group) {
+        if self.groups_with_fence_driver.insert(group) {
             let driver = fences::drive_new_group(Arc::clone(&self.core), group);
             self.fence_drivers
                 .spawn(Arc::clone(&self.core).supervise("fence driver", driver));
@@ -162,8 +162,8 @@ impl SplitWorker {
         let Some(_guard) = core.groups.lock_for_start(child.0).await else {
             return Ok(());
         };
-        // A group without a parent was created at bootstrap. If this replica lacks it, it is
-        // fetched in full from other replicas.
+        // A group without a parent was created at bootstrap. If this replica lacks such a group, it
+        // fetches the whole group from other replicas.
         let parent = view.config.grouping.parents.get(&child).copied();
         match parent {
             Some(parent) => self.resume_copy(parent, child).await?,
@@ -216,8 +216,8 @@ impl SplitWorker {
     }
 
     /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
-    /// copy, because tables that have failed once keep failing until they are reopened. The reopen
-    /// then shows whether the copy is still usable.
+    /// copy, because tables that have failed once keep failing until they are reopened. The next
+    /// step reopens the copy, and so finds out whether it is still usable.
     async fn replay(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
         let Some(mut copy) = self.copy.take() else {
             return Ok(None);
@@ -249,10 +249,10 @@ impl SplitWorker {
         };
         self.has_removed_stale_copies = false;
         self.resume_copy(parent, child).await?;
-        let is_reported = split.replicas_with_copy.contains(&core.id);
+        let has_reported_copy = split.replicas_with_copy.contains(&core.id);
         let has_space =
             self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
-        if is_reported && (self.copy.is_none() || !has_space) {
+        if has_reported_copy && (self.copy.is_none() || !has_space) {
             return self.report_copy(child, false).await;
         }
         if self.copy.is_none() {
@@ -269,7 +269,7 @@ impl SplitWorker {
                 GroupCopy::create(&factory, &state_machine, (parent, child), stop_flag)
             });
             let copy_result = tokio::select! {
-                copied = copy_task => copied.map(Some),
+                create_result = copy_task => create_result.map(Some),
                 () = wait_until_cancelled(&core, (parent, child)) => Ok(None),
             };
             drop(stop_guard);
@@ -277,7 +277,7 @@ impl SplitWorker {
             self.copy = copy_result?;
         }
         match self.replay().await {
-            Ok(Some(ReplayProgress::CaughtUp)) if !is_reported && has_space => {
+            Ok(Some(ReplayProgress::CaughtUp)) if !has_reported_copy && has_space => {
                 self.checkpoint().await?;
                 self.report_copy(child, true).await
             }
@@ -339,9 +339,9 @@ impl SplitWorker {
         }
         // Remove the copy for a split that was aborted during copying, or while this replica was
         // down. The local view of group 0 may be stale, so query the leader.
-        let next_group = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
-        if self.core.group(next_group.0).is_none()
-            && tables_dir(&self.factory.dir, next_group.0).exists()
+        let next_child_id = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
+        if self.core.group(next_child_id.0).is_none()
+            && tables_dir(&self.factory.dir, next_child_id.0).exists()
         {
             let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;
             if !matches!(
@@ -350,7 +350,7 @@ impl SplitWorker {
             ) {
                 return Ok(());
             }
-            self.remove_copy_files(next_group).await?;
+            self.remove_copy_files(next_child_id).await?;
         }
         self.has_removed_stale_copies = true;
         Ok(())
@@ -358,11 +358,11 @@ impl SplitWorker {
 
     /// Drops the copy if its split was aborted or its group has moved to other replicas.
     async fn drop_unneeded_copy(&mut self, view: &ClusterView) -> Result<(), SplitError> {
-        let is_unwanted = |copy: &mut GroupCopy| {
+        let is_unneeded = |copy: &mut GroupCopy| {
             let child_exists = view.overview.index_groups.contains(&copy.child);
             !child_exists || !self.core.is_created_by_split(view, copy.child)
         };
-        let Some(copy) = self.copy.take_if(is_unwanted) else {
+        let Some(copy) = self.copy.take_if(is_unneeded) else {
             return self.remove_stale_copies(view).await;
         };
         let child = copy.child;

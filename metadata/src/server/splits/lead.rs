@@ -37,8 +37,8 @@ const BATCH_ROWS: u32 = 2048;
 /// Number of commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
 /// How long the leaders of the parent group and of group 0 must have been unchanged before keys are
-/// divided. A power loss may destroy copies that were already reported. This delay gives replicas
-/// time to report such a loss to group 0.
+/// divided. A power loss may destroy copies that replicas have already reported to group 0. This
+/// delay gives replicas time to report such a loss to group 0.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
@@ -73,11 +73,11 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 let parent_elected_at = elected_at_by_group
                     .get(&split.parent.0)
                     .filter(|_| cluster_leader.is_some());
-                let may_divide = parent_elected_at.is_some_and(|parent_elected_at| {
+                let are_leaders_stable = parent_elected_at.is_some_and(|parent_elected_at| {
                     started - cluster_leader_and_election_time.1.max(*parent_elected_at)
                         >= LEADER_TENURE_MIN.scaled()
                 });
-                advance_split(&core, &metadata, &view, split, may_divide).await
+                advance_split(&core, &metadata, &view, split, are_leaders_stable).await
             }
             None if last_size_check.elapsed() >= SIZE_CHECK_INTERVAL.scaled() => {
                 last_size_check = Instant::now();
@@ -102,7 +102,7 @@ async fn advance_split(
     metadata: &Metadata,
     view: &ClusterView,
     split: &Split,
-    may_divide: bool,
+    are_leaders_stable: bool,
 ) -> bool {
     let (parent, child, split_version) = (
         split.parent,
@@ -112,11 +112,11 @@ async fn advance_split(
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
-            let is_counted = evaluate_on_local_table(core, parent, move |table| {
+            let is_usage_count_complete = evaluate_on_local_table(core, parent, move |table| {
                 is_moving_usage_counted(table, child)
             })
             .await;
-            if is_counted == Some(false) && core.is_leader(parent.0) {
+            if is_usage_count_complete == Some(false) && core.is_leader(parent.0) {
                 return commit_batches(
                     core,
                     parent,
@@ -131,8 +131,9 @@ async fn advance_split(
             // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_voters_have_copies =
                 !voters.is_empty() && voters.is_subset(&split.replicas_with_copy);
-            let is_ready_to_divide =
-                may_divide && is_counted == Some(true) && all_voters_have_copies;
+            let is_ready_to_divide = are_leaders_stable
+                && is_usage_count_complete == Some(true)
+                && all_voters_have_copies;
             if is_ready_to_divide
                 && evaluate_on_local_table(core, parent, is_backfilled).await == Some(true)
             {
@@ -158,10 +159,10 @@ async fn advance_split(
                     == Some(true);
                 // If the usage that moves to the child was not counted before the split, both
                 // groups must recount their usage.
-                let is_counted =
+                let is_usage_count_complete =
                     evaluate_on_local_table(core, group, is_usage_counted).await == Some(true);
-                is_done &= is_trimmed && is_counted;
-                let command = match (is_trimmed, is_counted) {
+                is_done &= is_trimmed && is_usage_count_complete;
+                let command = match (is_trimmed, is_usage_count_complete) {
                     (false, _) => IndexCommand::Trim { limit: BATCH_ROWS },
                     (true, false) => IndexCommand::CountUsage { limit: BATCH_ROWS },
                     (true, true) => continue,
@@ -209,9 +210,10 @@ async fn evaluate_on_local_table(
         .ok()
 }
 
-/// Commits several instances of a batch command at once, so that their log entries share a flush.
-/// Otherwise the split of a large group would spend most of its time waiting for flushes. Surplus
-/// commands, with no rows left to process, do nothing. Returns whether any command was committed.
+/// Commits `PIPELINE_DEPTH` copies of a row-processing command at once, so that their log entries
+/// share a flush. Otherwise the split of a large group would spend most of its time waiting for
+/// flushes. Surplus commands, with no rows left to process, do nothing. Returns whether any command
+/// was committed.
 async fn commit_batches(core: &ReplicaCore, group: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId {
         lease: LeaseId(0),

@@ -61,11 +61,11 @@ impl SplitLogPin {
     }
 }
 
-/// Returns the index after which a group's log must be retained (pinned) for a split's copy, if
-/// any. The pin lasts until the child has started on this replica.
+/// If a split's copy needs the group's log, returns the index after which the log must be retained
+/// (pinned). The pin lasts until the child has started on this replica.
 ///
-/// A nearly full disk releases the pin only if the split does not rely on this replica's copy.
-/// Otherwise the replica must first tell group 0 that it no longer has a copy.
+/// A nearly full disk releases the pin only if the split does not rely on this replica's copy. If
+/// the split does rely on it, the replica must first tell group 0 that it no longer has a copy.
 pub(super) fn pinned_log_index(
     core: &ReplicaCore,
     group: &Group,

@@ -246,7 +246,8 @@ async fn finish_bootstrap(
         peers: core.peers.values().cloned().collect(),
         timeout: BOOTSTRAP_TIMEOUT,
     });
-    // Raise the level first, so that no client sees the new cluster at an unnecessarily old level.
+    // Raise the feature level first, so that no client sees the new cluster at an unnecessarily old
+    // level.
     let feature_level = levels::lowest_level(core, members)
         .await
         .ok_or(BootstrapError::ReplicaUnreachable)?;
@@ -261,7 +262,7 @@ async fn finish_bootstrap(
             .await;
         result??;
     }
-    // Every attempt uses the same command id, so it is applied only once.
+    // Every attempt uses the same command id, so the command is applied only once.
     let id = CommandId {
         lease: LeaseId(0),
         sequence: 0,

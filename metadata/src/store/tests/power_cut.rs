@@ -2,9 +2,9 @@
 //!
 //! A child process appends entries of 1 B to 1 MiB to a log store, and prints each acknowledged
 //! index. The store is on a loop-mounted ext4 image whose journal commits only every ten minutes,
-//! so the image holds little more than what was synced. The test stops the child midway, then
-//! copies, mounts and reads the image. The test needs root and loop devices; without them, it
-//! prints a message and is skipped.
+//! so unsynced writes rarely reach the image. The test stops the child midway, then copies, mounts
+//! and reads the image. The test needs root and loop devices; without them, it prints a message and
+//! is skipped.
 
 use crate::raft_types::{BatchBuilder, Entry, LogId, Vote};
 use crate::store::{Database, LogStore, Writer};
@@ -21,7 +21,8 @@ const IMAGE_BYTES: u64 = 256 << 20;
 const CHILD_DIR_ENV: &str = "TENFOUR_POWER_CUT_FOLDER";
 const GROUP_COUNT: u16 = 2;
 
-/// Builds a deterministic batch of 1 B to 1 MiB, usually small, whose content identifies its entry.
+/// Builds a batch of 1 B to 1 MiB, usually small. Its size and content are derived from `group` and
+/// `index`.
 fn build_batch(group: u16, index: u64) -> BatchBuilder {
     let sizes = [
         1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000,
@@ -43,7 +44,7 @@ fn entry(group: u16, index: u64) -> Entry {
     }
 }
 
-fn open(dir: &Path) -> Vec<LogStore> {
+fn open_log_stores(dir: &Path) -> Vec<LogStore> {
     let database = Arc::new(Database::open(dir).unwrap());
     let mut loaded_logs = database.load().unwrap();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
@@ -61,7 +62,7 @@ fn open(dir: &Path) -> Vec<LogStore> {
 /// The child process of the power-cut test. Appends until it is killed, and prints the group and
 /// index of each acknowledged entry.
 #[test]
-fn child_that_appends() {
+fn child_appends_until_killed() {
     let Some(dir) = std::env::var_os(CHILD_DIR_ENV) else {
         return;
     };
@@ -72,7 +73,7 @@ fn child_that_appends() {
         .unwrap();
     runtime.block_on(async {
         let mut tasks = Vec::new();
-        for (group, mut store) in open(Path::new(&dir)).into_iter().enumerate() {
+        for (group, mut store) in open_log_stores(Path::new(&dir)).into_iter().enumerate() {
             tasks.push(tokio::spawn(async move {
                 store
                     .save_vote(&Vote::new(group as u64 + 5, 1))
@@ -172,7 +173,7 @@ fn acknowledged_entries_survive_power_cut() {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "store::tests::power_cut::child_that_appends",
+            "store::tests::power_cut::child_appends_until_killed",
             "--nocapture",
         ])
         .env(CHILD_DIR_ENV, mount_point.join("log"))
@@ -218,7 +219,10 @@ fn acknowledged_entries_survive_power_cut() {
         .enable_all()
         .build()
         .unwrap();
-    for (group, mut store) in open(&copy_mount_point.join("log")).into_iter().enumerate() {
+    for (group, mut store) in open_log_stores(&copy_mount_point.join("log"))
+        .into_iter()
+        .enumerate()
+    {
         runtime.block_on(async {
             let last_acked_index = last_acked_indexes[group].expect("the child acknowledged no entry for this group");
             assert_eq!(

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use tenfour_types::MetaGroupId;
 
-struct Builder {
+struct TestStoreBuilder {
     group: u16,
 }
 
@@ -32,7 +32,7 @@ pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
     )
 }
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TestStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
         // Prefer tmpfs: the suite opens a hundred stores, and durability is tested elsewhere.
         let dir = tempfile::tempdir_in("/dev/shm")
@@ -45,12 +45,12 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 
 #[test]
 fn openraft_suite_passes_for_object_metadata_group() {
-    Suite::test_all(Builder { group: 1 }).unwrap();
+    Suite::test_all(TestStoreBuilder { group: 1 }).unwrap();
 }
 
 #[test]
 fn openraft_suite_passes_for_group_0() {
-    Suite::test_all(Builder { group: 0 }).unwrap();
+    Suite::test_all(TestStoreBuilder { group: 0 }).unwrap();
 }
 
 mod reopened {
@@ -76,9 +76,10 @@ mod reopened {
         }
     }
 
-    /// Saves a vote, appends entries 0 to 19, purges those up to 4, and truncates those from 15 on.
+    /// Saves a vote, appends entries 0 to 19, purges entries 0 to 4, and truncates entries 15 to
+    /// 19.
     async fn populate_log(dir: &Path) {
-        let (mut log, _machine) = open(dir, 1);
+        let (mut log, _state_machine) = open(dir, 1);
         log.save_vote(&Vote::new(3, 1)).await.unwrap();
         log.blocking_append((0..20).map(|index| entry(index, 40_000)))
             .await
@@ -103,7 +104,7 @@ mod reopened {
         );
         drop((log, state_machine));
         wait_for_database_unlock(dir.path()).await;
-        let (mut log, _machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open(dir.path(), 1);
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
     }
 
@@ -112,7 +113,7 @@ mod reopened {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
         wait_for_database_unlock(dir.path()).await;
-        let (mut log, _machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
             (Some(log_id(4)), Some(log_id(14)))
@@ -180,7 +181,7 @@ mod reopened {
         log.blocking_append([entry(51, 1)]).await.unwrap();
         drop((log, state_machine));
         wait_for_database_unlock(dir.path()).await;
-        let (mut log, _machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
             (Some(log_id(50)), Some(log_id(51)))
@@ -192,7 +193,7 @@ mod reopened {
         let last_applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
         for end_index in [10, 20] {
             let dir = tempfile::tempdir().unwrap();
-            let (mut log, _machine) = open(dir.path(), 1);
+            let (mut log, _state_machine) = open(dir.path(), 1);
             log.blocking_append((0..end_index).map(|index| entry(index, 100)))
                 .await
                 .unwrap();
@@ -212,7 +213,7 @@ mod reopened {
     #[tokio::test]
     async fn replication_read_across_cache_boundary_fits_in_one_message() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut log, _machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open(dir.path(), 1);
         log.blocking_append((0..12).map(|index| entry(index, 1_040_000)))
             .await
             .unwrap();
@@ -231,7 +232,7 @@ mod reopened {
     #[tokio::test]
     async fn replication_read_is_contiguous_or_empty() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut log, _machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open(dir.path(), 1);
         log.blocking_append((0..20).map(|index| entry(index, 100)))
             .await
             .unwrap();
@@ -263,8 +264,8 @@ mod reopened {
         );
     }
 
-    /// Waits until the writer thread has released the database, shortly after the last handle is
-    /// dropped.
+    /// Waits until the writer thread has released the database, which it does shortly after the
+    /// last handle is dropped.
     async fn wait_for_database_unlock(dir: &Path) {
         for _ in 0..200 {
             if Database::open(&dir.join("log")).is_ok() {
