@@ -61,8 +61,8 @@ impl<'a> RepairAssignment<'a> {
         &self.moving_slots
     }
 
-    /// Returns whether `new_map` assigns this node slots with lost shards that this assignment does
-    /// not cover.
+    /// Returns whether `new_map` moves a slot from a lost disk to this node, and this assignment
+    /// does not include that slot yet.
     pub(super) fn has_uncovered_losses(&self, new_map: &ClusterMap) -> bool {
         let is_source_lost = |source: &DiskId| {
             let node = new_map
@@ -269,11 +269,12 @@ mod tests {
         few_disks_map.groups[1].slots[..5]
             .iter_mut()
             .for_each(|slot| slot.disk = DiskId(5));
-        let spread_overrides: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
+        let overrides_on_distinct_nodes: Vec<_> =
+            (0..5).map(|index| (index, index as u32)).collect();
         let few_disks_assignment =
             RepairAssignment::new(&few_disks_map, std::iter::once(DiskId(5)));
         assert_eq!(
-            few_disks_assignment.needed_shards(&stripe(1, &spread_overrides)),
+            few_disks_assignment.needed_shards(&stripe(1, &overrides_on_distinct_nodes)),
             [],
             "the shards should stay, since moving them to their slots' disk would put the stripe on fewer nodes"
         );
@@ -353,14 +354,15 @@ mod tests {
         let mut map = map();
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)));
-        let (plain_stripe, less_redundant_stripe) = (stripe(1, &[]), stripe(1, &[(3, 4), (5, 4)]));
+        let (stripe_without_overrides, less_redundant_stripe) =
+            (stripe(1, &[]), stripe(1, &[(3, 4), (5, 4)]));
         assert!(
             assignment.urgency_rank(&less_redundant_stripe)
-                < assignment.urgency_rank(&plain_stripe)
+                < assignment.urgency_rank(&stripe_without_overrides)
         );
         (0..5).for_each(|node| map.nodes.get_mut(&NodeId(node)).unwrap().state = NodeState::Down);
         assert_eq!(
-            RepairAssignment::new(&map, std::iter::empty()).urgency_rank(&plain_stripe),
+            RepairAssignment::new(&map, std::iter::empty()).urgency_rank(&stripe_without_overrides),
             0
         );
     }

@@ -20,15 +20,15 @@ const MAX_STRIPES_PER_DISK: usize = 24;
 /// Maximum bytes of shards being rebuilt at once, per disk.
 ///
 /// Rebuilding reads ten times this amount. In a small cluster, each disk then has about eight large
-/// shards queued, which is as many as its reader thread reads at once. A higher limit would not be
-/// faster: all nodes would only fault in more fresh memory, which costs more than the
-/// reconstruction itself.
+/// shards queued, which fills its reader thread's batch. A higher limit would not be faster. It
+/// would only cause more page faults on all nodes, and those cost more than the reconstruction
+/// itself.
 const MAX_BYTES_PER_DISK: usize = 8 << 20;
 /// A repair counts as slow if it takes more than this many times as long as the fastest one, plus
 /// `SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
-/// The lowest observed latency is kept for the current and the previous window of this length.
+/// The baseline latency is the minimum over the current and the previous window of this length.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
 /// The urgency ranks of stripes that survive at most one further loss (`URGENT_RANK_MAX`), and
 /// exactly two (`AT_RISK_RANK`).
@@ -53,14 +53,15 @@ pub(super) struct ConcurrencyLimit {
     is_fixed: bool,
     /// The number of stripes repaired since the last adjustment, and how many of those repairs were
     /// slow.
-    samples: (usize, usize),
+    repair_and_slow_counts: (usize, usize),
     min_latencies: BTreeMap<LatencyClass, Duration>,
     previous_min_latencies: BTreeMap<LatencyClass, Duration>,
     window_started_at: Instant,
 }
 
 impl ConcurrencyLimit {
-    /// `is_fixed` disables adaptation, for when a bandwidth is configured.
+    /// `is_fixed` disables adaptation. It is set when the operator has configured a repair
+    /// bandwidth.
     pub(super) fn new(disk_count: usize, is_fixed: bool) -> Self {
         Self {
             min_stripes: disk_count.max(2),
@@ -68,7 +69,7 @@ impl ConcurrencyLimit {
             current_limit: (INITIAL_STRIPES_PER_DISK * disk_count).max(INITIAL_STRIPES_FLOOR),
             max_bytes: MAX_BYTES_PER_DISK * disk_count.max(1),
             is_fixed,
-            samples: (0, 0),
+            repair_and_slow_counts: (0, 0),
             min_latencies: BTreeMap::new(),
             previous_min_latencies: BTreeMap::new(),
             window_started_at: Instant::now(),
@@ -118,18 +119,19 @@ impl ConcurrencyLimit {
             .copied()
             .unwrap_or(Duration::MAX);
         let baseline = previous_minimum.min(*baseline);
-        self.samples.0 += 1;
-        self.samples.1 += usize::from(latency > baseline * SLOW_FACTOR + SLOW_MARGIN);
-        if self.samples.0 < self.current_limit {
+        self.repair_and_slow_counts.0 += 1;
+        self.repair_and_slow_counts.1 +=
+            usize::from(latency > baseline * SLOW_FACTOR + SLOW_MARGIN);
+        if self.repair_and_slow_counts.0 < self.current_limit {
             return;
         }
-        let is_congested = 2 * self.samples.1 > self.samples.0;
+        let is_congested = 2 * self.repair_and_slow_counts.1 > self.repair_and_slow_counts.0;
         let next_limit = if is_congested {
             self.current_limit * 3 / 4
         } else {
             self.current_limit + self.current_limit.div_ceil(4)
         };
-        (self.current_limit, self.samples) =
+        (self.current_limit, self.repair_and_slow_counts) =
             (next_limit.clamp(self.min_stripes, self.max_stripes), (0, 0));
     }
 }

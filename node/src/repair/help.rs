@@ -2,7 +2,7 @@
 //! lost shard, and sends it to the node that will store it.
 //!
 //! In a cluster of 14 nodes, all shards of a lost disk must be rebuilt on the other disks of the
-//! same node. Reconstructing them locally would pull ten times that amount of data over one node's
+//! same node. Reconstructing them locally would pull ten times the lost data over that node's
 //! links. The node therefore spreads the work over as many helpers as it can keep busy. It
 //! reconstructs a shard itself only if the helpers have no memory for it.
 //!
@@ -35,7 +35,7 @@ use tokio::time::timeout;
 /// requesting node abandons the connection, which also fails its other requests to this helper.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a helper is deprioritized after it rejects a request.
+/// How long other helpers are preferred after a helper rejects a request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Reconstructs shards for other nodes, when the shard service receives their requests.
@@ -157,15 +157,15 @@ impl HelperLoads {
     /// Removes the least busy node from `nodes`, and returns a guard for it. Among equally busy
     /// nodes, prefers a helper that was used before, and then the first in the list.
     ///
-    /// Preferring used helpers keeps their number small, which matters because each helper needs
-    /// memory for ten shards and connections to all other nodes.
+    /// Reusing helpers keeps their number small. Each helper needs memory for ten shards and
+    /// connections to all other nodes.
     pub(super) fn take_least_busy(
         &self,
         nodes: &mut Vec<NodeId>,
         now: Instant,
     ) -> Option<HelperGuard<'_>> {
         let mut loads = self.0.lock();
-        let load_key = |node: &NodeId| {
+        let preference_key = |node: &NodeId| {
             let Some(HelperLoad {
                 shards_in_progress: shards,
                 rejected_at,
@@ -174,8 +174,8 @@ impl HelperLoads {
                 return (false, 0, true);
             };
             (
-                rejected_at.is_some_and(|rejected_time| {
-                    now.duration_since(rejected_time) < REJECTION_BACKOFF
+                rejected_at.is_some_and(|last_rejected_at| {
+                    now.duration_since(last_rejected_at) < REJECTION_BACKOFF
                 }),
                 *shards,
                 false,
@@ -184,7 +184,7 @@ impl HelperLoads {
         let (position, _) = nodes
             .iter()
             .enumerate()
-            .min_by_key(|(_, node)| load_key(node))?;
+            .min_by_key(|(_, node)| preference_key(node))?;
         let node = nodes.remove(position);
         loads.entry(node).or_default().shards_in_progress += 1;
         Some(HelperGuard { loads: self, node })

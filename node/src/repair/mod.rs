@@ -2,7 +2,7 @@
 //!
 //! **Division of work.** Each shard has one home: the disk that the map assigns to its slot. The
 //! node with that disk repairs the shard, so no two nodes repair the same shard and no coordinator
-//! is needed. A lost disk is repaired in parallel by all the nodes that its slots moved to.
+//! is needed. When a disk is lost, all the nodes that receive its slots repair it in parallel.
 //!
 //! Repair looks for three kinds of shards:
 //!
@@ -17,17 +17,17 @@
 //! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in
 //! `docs/adr/0005-repair.md`. In short:
 //!
-//! - A scan of the stripe table counts only if, before it started, every metadata group had
-//!   committed the map change (its fences).
+//! - A scan of the stripe table is trusted only if it started after every metadata group had
+//!   committed the map change.
 //! - Shards are immutable and identified by digest, so storing one twice is idempotent.
 //! - Repair sends two metadata commands: one marks slots as complete, and the other marks shards as
-//!   back on their home disks. Before either applies, it is checked against the current state and
-//!   the epoch of the slot's last move.
+//!   back on their home disks. The metadata service first checks each command against the current
+//!   state and the epoch of the slot's last move.
 //!
 //! Repair keeps no persistent state: after a restart it scans again, and finds the shards that it
-//! already stored. It uses a bounded amount of memory, and the disk and link capacity that clients
-//! do not use ([`concurrency`]). Repair deletes nothing. It also does not search for damage;
-//! readers and `scrub` detect that.
+//! already stored. It uses a bounded amount of memory, and only the disk and link capacity that
+//! clients leave idle ([`concurrency`]). Repair deletes nothing. It also does not search for
+//! damage; readers and `scrub` detect that.
 
 mod assignment;
 mod concurrency;

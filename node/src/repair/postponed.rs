@@ -1,6 +1,6 @@
 //! Postpones the retry of shards that a round failed to repair. A retry is expensive and usually
-//! fails again: it rereads all of a slot's shards, or reads nine shards of a stripe only to find no
-//! tenth.
+//! fails again: it rereads all of a slot's shards, or reads nine shards of a stripe before it finds
+//! that a tenth is not available.
 //!
 //! All postponed shards are retried when the map changes or a local disk has space again, and
 //! otherwise with exponential backoff. Shards that become damaged or misplaced meanwhile are not
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 /// Initial and maximum backoff.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// Maximum number of failed shards that are remembered individually. Any further misplaced shards
-/// are retried in every round.
+/// Maximum number of failed shards that are remembered individually. Misplaced shards beyond this
+/// limit are retried in every round, without backoff.
 const TRACKED_SHARDS_MAX: usize = 1 << 18;
 
 /// Shards that could not be repaired.
@@ -44,7 +44,7 @@ impl FailedShards {
     }
 }
 
-/// Conditions whose change may let a failed repair succeed.
+/// The state that a failed repair depended on. If it changes, a retry may succeed.
 #[derive(Clone, Default)]
 pub(super) struct RetryConditions {
     pub(super) epoch: Epoch,
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn repeated_failures_back_off_until_conditions_change() {
         let (postponed_shards, started_at) = (PostponedShards::default(), Instant::now());
-        let instant_at = |seconds| started_at + Duration::from_secs(seconds).scaled();
+        let instant_after_seconds = |seconds| started_at + Duration::from_secs(seconds).scaled();
         let make_conditions = |epoch, writable_disks: &[u32]| RetryConditions {
             epoch: Epoch(epoch),
             writable_disks: writable_disks.iter().copied().map(DiskId).collect(),
@@ -127,11 +127,11 @@ mod tests {
                 count: 1,
                 ..FailedShards::default()
             };
-            postponed_shards.record(conditions, failed_shards, instant_at(seconds));
+            postponed_shards.record(conditions, failed_shards, instant_after_seconds(seconds));
         };
         let skipped_count = |conditions: &RetryConditions, seconds| {
             postponed_shards
-                .shards_to_skip(conditions, instant_at(seconds))
+                .shards_to_skip(conditions, instant_after_seconds(seconds))
                 .count
         };
         let (unchanged_conditions, mut now_seconds) = (make_conditions(1, &[7]), 0);
@@ -173,7 +173,7 @@ mod tests {
         postponed_shards.record(
             new_epoch_conditions.clone(),
             FailedShards::default(),
-            instant_at(now_seconds),
+            instant_after_seconds(now_seconds),
         );
         assert_eq!(skipped_count(&new_epoch_conditions, now_seconds), 0);
     }

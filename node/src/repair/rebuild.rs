@@ -1,9 +1,9 @@
-//! Repairs one stripe. Each shard that belongs on this node is found intact locally, copied from
-//! another disk, or reconstructed from ten other shards.
+//! Repairs one stripe. Each shard that belongs on this node and has no intact local copy is copied
+//! from another disk, or reconstructed from ten other shards.
 //!
-//! Invariants: a shard counts as repaired only when its disk has read an intact copy or made one
-//! durable. An intact copy is never overwritten, and data that does not match the digest in the
-//! stripe's row is never stored.
+//! Invariants: a shard counts as repaired only after an intact copy has been read from its disk, or
+//! durably written to it. An intact copy is never overwritten, and data that does not match the
+//! digest in the stripe's row is never stored.
 
 use super::assignment::NeededShard;
 use super::concurrency::RepairMethod;
@@ -68,7 +68,7 @@ pub(super) struct RepairJobResult {
     /// Shards that are now on their home disks.
     pub(super) repaired_shards: Vec<NeededShard>,
     pub(super) failed_shards: Vec<NeededShard>,
-    /// The repair's method and duration. `None` if the duration says nothing about the cluster's
+    /// The repair's method and duration. `None` if the duration does not indicate the cluster's
     /// load.
     pub(super) latency: Option<(RepairMethod, Duration)>,
 }
@@ -198,8 +198,8 @@ impl RepairJob {
 }
 
 impl RepairContext {
-    /// Checks whether the home disk already has an intact copy. If it has, garbage collection will
-    /// not tombstone that copy as long as a stripe row needs it there (see
+    /// Checks whether the home disk already has an intact copy. If so, garbage collection keeps
+    /// that copy for as long as a stripe row references it (see
     /// `docs/adr/0006-garbage-collection.md`).
     async fn check_local_copy(
         &self,
@@ -334,11 +334,11 @@ impl RepairContext {
         failed_shards: &mut Vec<NeededShard>,
     ) -> Result<(), FetchError> {
         let (mut tried_input_sets, mut candidates_to_reread) = (BTreeSet::new(), None);
-        let verified_attempts = iter::once(None)
+        let attempts_verifying_inputs = iter::once(None)
             .chain((0..PARITY_SHARDS).map(Some))
             .map(|first_parity| (first_parity, VerifyMode::EachShard));
         for (first_parity, verify_mode) in
-            iter::once((None, VerifyMode::ResultOnly)).chain(verified_attempts)
+            iter::once((None, VerifyMode::ResultOnly)).chain(attempts_verifying_inputs)
         {
             if lost_shards.is_empty() {
                 return Ok(());
@@ -368,7 +368,7 @@ impl RepairContext {
                 .fetch_inputs(row, &candidates, verify_mode)
                 .await?;
             candidates_to_reread = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
-            let is_all_data = inputs.iter().all(|input| input.index.is_data());
+            let has_only_data_inputs = inputs.iter().all(|input| input.index.is_data());
             let records = self.reconstruct(row, lost_shards, inputs).await?;
             for (shard_to_repair, record) in std::mem::take(lost_shards).into_iter().zip(records) {
                 match record {
@@ -379,11 +379,14 @@ impl RepairContext {
                     None => lost_shards.push(shard_to_repair),
                 }
             }
-            if verify_mode == VerifyMode::EachShard && is_all_data && !lost_shards.is_empty() {
+            if verify_mode == VerifyMode::EachShard
+                && has_only_data_inputs
+                && !lost_shards.is_empty()
+            {
                 tracing::error!(
                     stripe = %row.id,
                     shards = ?lost_shards,
-                    "cannot rebuild a parity shard: the result does not match the recorded digest, so the original parity was already wrong when it was written"
+                    "cannot rebuild a parity shard: parity computed from the intact data shards does not match the recorded digest, so the original parity was wrong when it was written"
                 );
                 break;
             }

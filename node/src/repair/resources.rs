@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 /// Timeout for leasing a buffer. It should never expire, since the memory was reserved beforehand.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+const BUFFER_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: usize = 4096;
 /// Memory and connections are kept this long after a reconstruction for another node, since that
 /// node is likely to send more requests.
@@ -84,13 +84,17 @@ impl RepairResources {
     pub(super) async fn release_if_idle(&self) {
         let idle_pool = {
             let mut state = self.state.lock();
-            let is_needed = state.last_helped_at.is_some_and(|last_helped_at| {
+            let is_pool_needed = state.last_helped_at.is_some_and(|last_helped_at| {
                 last_helped_at.elapsed() < HELPER_IDLE_TIMEOUT.scaled()
             }) || state
                 .pool
                 .as_ref()
                 .is_some_and(|pool| Arc::strong_count(pool) > 1);
-            if is_needed { None } else { state.pool.take() }
+            if is_pool_needed {
+                None
+            } else {
+                state.pool.take()
+            }
         };
         if let Some(pool) = idle_pool {
             pool.peers.close().await;
@@ -143,7 +147,7 @@ impl RepairPool {
 
     /// Leases a buffer. The caller must hold a reservation.
     pub(super) async fn lease(&self, bytes: usize) -> Result<Buffer, FetchError> {
-        let result = timeout(MEMORY_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
+        let result = timeout(BUFFER_LEASE_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
         result
             .ok()
             .and_then(Result::ok)

@@ -3,12 +3,12 @@
 //!
 //! Invariant: a slot is reported as complete only if both of these hold:
 //!
-//! - Every stripe row in the last scan has its shard on the slot's disk.
+//! - For every stripe row in the last scan, the slot's shard is on the slot's disk.
 //! - That scan started after every metadata group had committed the map's fences (the log entries
 //!   that record the map change in that group).
 //!
-//! Rows added after the scan started were written under this map, so their shards are already on
-//! that disk.
+//! Rows added after the scan started were written with this map, so their shards are already on the
+//! slot's disk.
 
 mod complete;
 

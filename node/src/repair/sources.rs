@@ -47,7 +47,7 @@ pub(super) struct FetchedShard {
     pub(super) table: ShardTable,
 }
 
-/// When a fetched shard is verified.
+/// Selects which data is verified against its checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum VerifyMode {
     /// Verify only the reconstructed result. On a mismatch, the ten inputs are read again and each
@@ -86,10 +86,11 @@ pub(super) fn reconstruct(
 }
 
 impl ShardSources {
-    /// Returns the other reachable shards in order of preference: local and fast ones first, disks
-    /// that may hang last. Ties are rotated per stripe, to spread the reads. With `first_parity`,
-    /// the order is the data shards, then parity starting there. Fails without reading anything if
-    /// too few are reachable.
+    /// Returns the reachable shards, except `lost_indices`, in order of preference: local and fast
+    /// ones first, disks that may hang last. Ties are rotated per stripe, to spread the reads. If
+    /// `first_parity` is set, the data shards come first, then the parity shards starting at that
+    /// parity index. Fails without reading anything if too few shards are reachable for a
+    /// reconstruction.
     pub(super) async fn candidates(
         &self,
         row: &StripeRow,
@@ -135,18 +136,20 @@ impl ShardSources {
         Ok(ordered_candidates)
     }
 
-    /// Fetches the first candidates that can be read, as many as a reconstruction needs.
+    /// Fetches candidates in order, skipping unreadable ones, until there are enough for a
+    /// reconstruction.
     pub(super) async fn fetch_inputs(
         &self,
         row: &StripeRow,
         candidates: &[ShardIndex],
         verify_mode: VerifyMode,
     ) -> Result<Vec<FetchedShard>, FetchError> {
-        let (mut remaining, input_count) = (candidates.iter().copied(), row.shape().data_shards());
+        let (mut untried_candidates, input_count) =
+            (candidates.iter().copied(), row.shape().data_shards());
         let (mut inputs, mut last_error) =
             (Vec::with_capacity(input_count), FetchError::ConnectionLost);
         while inputs.len() < input_count {
-            let batch: Vec<ShardIndex> = remaining
+            let batch: Vec<ShardIndex> = untried_candidates
                 .by_ref()
                 .take(input_count - inputs.len())
                 .collect();

@@ -4,8 +4,8 @@
 //!
 //! As in all repair, the receiving node creates the copy, with no coordinator. Every node derives
 //! the moves from the stripe's row and the reported disk usage
-//! ([`ClusterMap::respread_misplaced`]). If two nodes disagree, both make a copy; the first commit
-//! wins, and the other copy is garbage.
+//! ([`ClusterMap::respread_misplaced`]). If two nodes derive different moves, both make a copy; the
+//! first commit wins, and the other copy is garbage.
 //!
 //! Until the commit, no row references the new copy, so garbage collection could tombstone it. The
 //! node therefore pauses tombstoning ([`crate::store::DiskStore::pin`]), verifies the
@@ -32,7 +32,7 @@ use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{CommandId, ConfigVersion, DiskId, LeaseId, Scaled, StripeRow};
 
 /// Maximum number of stripes spread per scan.
-const BATCH_STRIPES: usize = 1024;
+const STRIPES_PER_SCAN_MAX: usize = 1024;
 /// A disk has space if its free bytes exceed `1 / FREE_SPACE_DIVISOR` of its capacity plus
 /// `FREE_SHARDS_MIN` shards. That margin is reserved for the shards whose home is this disk.
 const FREE_SPACE_DIVISOR: u64 = 16;
@@ -147,9 +147,9 @@ async fn jobs_to_spread(
                 }
             }
             // Bound memory by keeping only the least redundant stripes.
-            if candidates.len() > BATCH_STRIPES {
+            if candidates.len() > STRIPES_PER_SCAN_MAX {
                 candidates.sort_by_key(|(node_tolerance, _)| *node_tolerance);
-                candidates.truncate(BATCH_STRIPES);
+                candidates.truncate(STRIPES_PER_SCAN_MAX);
             }
         }
     }
@@ -188,7 +188,7 @@ async fn commit_override(
     let result = store
         .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verification)
         .await;
-    let Ok(_tombstoning_block) = result else {
+    let Ok(_tombstoning_pause_guard) = result else {
         return Ok(false);
     };
     let command = spread_command(vec![(

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 const CLEAR_OVERRIDES_BATCH_SIZE: usize = 128;
 /// Maximum number of stripes that are remembered as handled by an earlier scan. Stripes beyond this
 /// limit are checked again by the final scan.
-const SEEN_STRIPES_MAX: usize = 1 << 20;
+const HANDLED_STRIPES_MAX: usize = 1 << 20;
 /// Interval at which a scan checks whether an operator has changed the rebalance rate.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -93,19 +93,19 @@ impl<'a> RoundScheduler<'a> {
         assignment: &RepairAssignment<'_>,
         ranks: &BTreeSet<usize>,
     ) -> Result<(), RoundError> {
-        let mut seen_stripes = HashSet::new();
+        let mut handled_stripes = HashSet::new();
         for rank in ranks.iter().take(ranks.len().saturating_sub(1)) {
-            self.scan(assignment, Some(*rank), &mut seen_stripes)
+            self.scan(assignment, Some(*rank), &mut handled_stripes)
                 .await?;
         }
-        self.scan(assignment, None, &mut seen_stripes).await
+        self.scan(assignment, None, &mut handled_stripes).await
     }
 
     async fn scan(
         &mut self,
         assignment: &RepairAssignment<'_>,
         rank: Option<usize>,
-        seen_stripes: &mut HashSet<StripeId>,
+        handled_stripes: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
         let mut row_scan = assignment.scan_rows(&self.worker.metadata);
         while !self.has_new_losses(assignment)
@@ -115,12 +115,12 @@ impl<'a> RoundScheduler<'a> {
             for row in page {
                 let needed_shards = assignment.needed_shards(&row);
                 let is_selected = rank.is_none_or(|rank| assignment.urgency_rank(&row) == rank)
-                    && !seen_stripes.contains(&row.id);
+                    && !handled_stripes.contains(&row.id);
                 if needed_shards.is_empty() || !is_selected {
                     continue;
                 }
-                if rank.is_some() && seen_stripes.len() < SEEN_STRIPES_MAX {
-                    seen_stripes.insert(row.id);
+                if rank.is_some() && handled_stripes.len() < HANDLED_STRIPES_MAX {
+                    handled_stripes.insert(row.id);
                 }
                 let rank = rank.unwrap_or_else(|| assignment.urgency_rank(&row));
                 self.start_job(RepairJob { row, needed_shards }, rank)
@@ -130,9 +130,8 @@ impl<'a> RoundScheduler<'a> {
         self.drain().await
     }
 
-    /// Returns whether the newest map shows newly lost shards that this node must repair and that
-    /// this round does not cover. Their repair must not wait for the end of the round, which may be
-    /// hours away.
+    /// Returns whether the newest map assigns this node lost shards that this round does not cover.
+    /// Their repair must not wait for the end of the round, which may be hours away.
     fn has_new_losses(&mut self, assignment: &RepairAssignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.checked_epoch {

@@ -8,9 +8,8 @@
 //! its header are damaged or unreadable, the segment is quarantined under another name. If too many
 //! segments are affected, the disk is considered failed instead.
 //!
-//! Invariant: records are made durable before they are replayed. This is needed because a crash
-//! before a flush, or a failed flush, can leave a record readable that a power loss could still
-//! drop.
+//! Invariant: records are made durable before they are replayed. After a crash or a failed flush, a
+//! record may be readable from the page cache and still be lost in a power failure.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::generation_journal::GenerationJournal;
@@ -47,12 +46,12 @@ const HEADER_BATCH_SIZE: usize = 32;
 /// a block.
 const HEADER_RETRIES: u32 = 2;
 const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// With more unreadable segment headers than this, the disk is considered failed. Equal to the
-/// reader thread's daily limit on unreadable copies.
+/// With more unreadable segment headers than this, the disk is considered failed. The value matches
+/// the reader thread's daily limit on unreadable shard copies.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
 /// Recovers an opened disk. If more than `foreground_segments_max` segments follow the last
-/// checkpoint, they are left to be scanned in the background (backfill).
+/// checkpoint, those segments are scanned later, in the background (backfill).
 pub(super) fn recover<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -62,11 +61,11 @@ pub(super) fn recover<D: Disk>(
 ) -> Result<RecoveredState<D>, OpenError> {
     let _span = disk_span(superblock.disk_id, &disk.dir()).entered();
     let index_dir = disk.index_dir();
-    let open_result = Index::open(&index_dir, superblock.generation)?;
-    // Keep a damaged index until the segment headers have been read, since the disk itself may be
+    let index_open_result = Index::open(&index_dir, superblock.generation)?;
+    // Read the segment headers before replacing a damaged index, because the disk itself may be
     // failing.
-    let segments = load_segments(disk, superblock, open_result.as_ref().ok(), progress)?;
-    let index = open_result.or_else(|reason| {
+    let segments = load_segments(disk, superblock, index_open_result.as_ref().ok(), progress)?;
+    let index = index_open_result.or_else(|reason| {
         tracing::warn!(directory = %index_dir.display(), reason = reason.to_string(), "{REBUILD_MESSAGE}");
         Index::create(&index_dir, superblock.generation)
     })?;
@@ -98,8 +97,8 @@ pub(super) fn recover<D: Disk>(
     {
         let file = Arc::new(disk.open(&file_name(segment_number))?);
         state.cache_file(segment_number, Arc::clone(&file));
-        // Treat the space past the log's end as not zeroed, since its zeroes may never have been
-        // flushed.
+        // Treat the space past the log's end as not zeroed, because the zeroes written there may
+        // never have been flushed.
         state.active_head = Some(WriteHead {
             segment_number,
             file,
@@ -118,7 +117,7 @@ pub(super) fn recover<D: Disk>(
 
 /// The headers that were read (`None` if neither copy is valid), and the segments whose headers
 /// could not be read.
-type Headers = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
+type HeaderReadResults = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
 
 fn load_segments<D: Disk>(
     disk: &D,
@@ -127,7 +126,7 @@ fn load_segments<D: Disk>(
     progress: &Progress,
 ) -> Result<BTreeMap<u32, Segment>, OpenError> {
     let mut engine = disk.engine()?;
-    let mut is_dir_changed = false;
+    let mut needs_dir_flush = false;
     let mut file_names: BTreeSet<String> = disk.list()?.into_iter().collect();
     let mut segment_numbers: Vec<u32> = file_names
         .iter()
@@ -151,7 +150,8 @@ fn load_segments<D: Disk>(
             .as_ref()
             .is_ok_and(|(_, unreadable_segments)| unreadable_segments.is_empty())
     {
-        // The recent segments alone are too few to tell whether the whole disk is failing.
+        // Read all headers, because the few recent ones cannot show whether the whole disk is
+        // failing.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
         trusted_headers.clear();
         read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
@@ -168,7 +168,7 @@ fn load_segments<D: Disk>(
             "failed to read a segment header; quarantining the segment"
         );
         quarantine(disk, &mut file_names, segment_number)?;
-        is_dir_changed = true;
+        needs_dir_flush = true;
     }
     for (segment_number, header) in headers {
         match header.filter(|header| {
@@ -178,7 +178,7 @@ fn load_segments<D: Disk>(
                 segments.insert(segment_number, Segment::new(header));
             }
             None => {
-                is_dir_changed = true;
+                needs_dir_flush = true;
                 let name = file_name(segment_number);
                 if header.is_none() && is_blank(disk, &mut engine, &disk.open(&name)?)? {
                     disk.remove(&name)?;
@@ -193,7 +193,7 @@ fn load_segments<D: Disk>(
             }
         }
     }
-    if is_dir_changed {
+    if needs_dir_flush {
         disk.flush_dir()?;
     }
     Ok(segments)
@@ -248,7 +248,7 @@ fn read_headers<D: Disk>(
     engine: &mut D::Engine,
     segment_numbers: &[u32],
     progress: &Progress,
-) -> Result<Headers, OpenError> {
+) -> Result<HeaderReadResults, OpenError> {
     let (mut headers, mut unreadable_segments) = (Vec::new(), Vec::new());
     for batch in segment_numbers.chunks(HEADER_BATCH_SIZE) {
         progress.record_step()?;
@@ -267,8 +267,8 @@ fn read_headers<D: Disk>(
     Ok((headers, unreadable_segments))
 }
 
-/// Reads the given segments' headers. Failed reads are retried after a pause, so that a transient
-/// fault does not get an intact segment quarantined.
+/// Reads the given segments' headers. Failed reads are retried after a pause, to avoid quarantining
+/// an intact segment because of a transient fault.
 fn read_headers_with_retries<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
@@ -304,7 +304,8 @@ fn read_headers_with_retries<D: Disk>(
     Ok(headers)
 }
 
-/// Renames a segment to a unique name that recovery ignores, which frees its number for reuse.
+/// Renames a segment to a unique name that recovery ignores. The segment's number can then be
+/// reused.
 fn quarantine<D: Disk>(
     disk: &D,
     file_names: &mut BTreeSet<String>,

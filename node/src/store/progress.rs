@@ -14,8 +14,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Returns the number of segments scanned, and the total number to scan, which is zero until it
-    /// is known.
+    /// Returns `(segments scanned, total segments)`. The total is zero until it is known.
     pub fn segments(&self) -> (u64, u64) {
         (
             self.segments_scanned.load(Ordering::Relaxed),

@@ -85,8 +85,8 @@ fn is_transient(error: &OpenError) -> bool {
     is_full || is_out_of_descriptors(error)
 }
 
-/// Creates an empty index, into which the segments are scanned while the disk serves requests
-/// (`compact/backfill.rs`).
+/// Creates an empty index. `compact/backfill.rs` then fills it by scanning the segments while the
+/// disk serves requests.
 fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
     shared.index.close();
     let new_index = Index::create(
@@ -104,7 +104,7 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
 impl<M> DiskStore<M> {
     /// Returns the progress of an index rebuild, if one is running. During a rebuild the disk still
     /// stores and reads shards, but returns a retryable error for those that are not indexed yet.
-    /// It neither deletes nor lists copies.
+    /// Shards cannot be deleted or listed until the rebuild ends.
     pub fn rebuild_progress(&self) -> Option<&Progress> {
         self.view.rebuild_progress()
     }

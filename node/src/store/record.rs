@@ -9,9 +9,9 @@
 //!    128  entries of 56 bytes: stripe [16] | index u8 | zero [7] | digest [16] | copy's segment generation u64 | copy's sequence u64
 //! ```
 //!
-//! A tombstone identifies the deleted copy by segment generation and sequence number. It therefore
-//! cannot delete a later copy of the same shard, and it can be dropped once that segment has been
-//! recycled.
+//! A tombstone identifies the deleted copy by segment generation and sequence number. The tombstone
+//! therefore cannot delete a later copy of the same shard, and can be dropped once that segment has
+//! been recycled.
 //!
 //! Invariant: a [`VerifiedRecord`] holds a record whose header, table and payload are consistent.
 
@@ -40,7 +40,7 @@ impl ShardKey {
     /// Length of [`ShardKey::to_bytes`].
     pub const BYTES: usize = 33;
 
-    /// Encodes stripe, index and digest, so that byte order matches stripe order.
+    /// Encodes stripe, index and digest, in that order, so that encoded keys sort by stripe.
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         let (stripe, rest) = out.split_at_mut(StripeId::BYTES);
@@ -121,8 +121,8 @@ pub struct VerifiedRecord<M> {
 }
 
 impl<M: RecordMemory> VerifiedRecord<M> {
-    /// Verifies the record at the start of `memory`, of which the first `received_bytes` were
-    /// received. The caller must have exclusive access to the memory.
+    /// Verifies the record at the start of `memory`. Only the first `received_bytes` bytes hold
+    /// received data. The caller must have exclusive access to the memory.
     pub fn verify(mut memory: M, received_bytes: usize) -> Result<Self, (M, ShardError)> {
         match verify_record(&memory, received_bytes) {
             Ok(header) => {
@@ -145,8 +145,8 @@ impl<M: RecordMemory> VerifiedRecord<M> {
         if memory.len() < header.record_bytes() {
             return None;
         }
-        let header_buffer = memory.get_mut(..header_bytes(header.payload_bytes as usize))?;
-        if !header.write(block_sums, crc64, header_buffer) {
+        let header_data = memory.get_mut(..header_bytes(header.payload_bytes as usize))?;
+        if !header.write(block_sums, crc64, header_data) {
             return None;
         }
         zero_padding(&header, &mut memory);
@@ -260,18 +260,18 @@ pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let entries = entries.get(..TOMBSTONES_MAX).unwrap_or(entries);
     let body: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
-    let mut header_buffer = Vec::with_capacity(64);
-    header_buffer.extend_from_slice(&MAGIC);
-    header_buffer.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
-    header_buffer.extend_from_slice(&(entries.len() as u16).to_le_bytes());
-    header_buffer.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
-    header_buffer.extend_from_slice(&crc64(&body).to_le_bytes());
-    header_buffer.extend_from_slice(&[0; 24]);
-    header_buffer.extend_from_slice(&crc64(&header_buffer).to_le_bytes());
+    let mut header_data = Vec::with_capacity(64);
+    header_data.extend_from_slice(&MAGIC);
+    header_data.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
+    header_data.extend_from_slice(&(entries.len() as u16).to_le_bytes());
+    header_data.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
+    header_data.extend_from_slice(&crc64(&body).to_le_bytes());
+    header_data.extend_from_slice(&[0; 24]);
+    header_data.extend_from_slice(&crc64(&header_data).to_le_bytes());
     for (dest, byte) in block
         .iter_mut()
         .skip(HEADER_RANGE.start)
-        .zip(header_buffer.into_iter().chain(body))
+        .zip(header_data.into_iter().chain(body))
     {
         *dest = byte;
     }
@@ -280,11 +280,11 @@ pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
 
 /// Decodes a tombstone record. Returns `None` if `record` is not a valid tombstone record.
 pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
-    let (header_buffer, crc) = record.get(HEADER_RANGE)?.split_at_checked(56)?;
-    if crc64(header_buffer).to_le_bytes() != crc {
+    let (header_data, crc) = record.get(HEADER_RANGE)?.split_at_checked(56)?;
+    if crc64(header_data).to_le_bytes() != crc {
         return None;
     }
-    let mut fields = FieldReader(header_buffer);
+    let mut fields = FieldReader(header_data);
     let magic: [u8; 8] = fields.take()?;
     let version = u16::from_le_bytes(fields.take()?);
     let entry_count = usize::from(u16::from_le_bytes(fields.take()?));
@@ -330,19 +330,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tombstones_round_trip_and_bit_flips_are_detected(count in 0..=TOMBSTONES_MAX, at: usize, bit in 0..8u32) {
+        fn tombstones_round_trip_and_bit_flips_are_detected(count in 0..=TOMBSTONES_MAX, position: usize, bit in 0..8u32) {
             let entries: Vec<_> = (0..count as u64).map(tombstone).collect();
             let mut block = encode_tombstones(&entries);
             prop_assert_eq!(decode_tombstones(&block), Some(entries));
             prop_assert!(ShardHeader::read(&block, crc64).is_err(), "a tombstone must not decode as a shard");
-            let at = 64 + at % (64 + count * ENTRY_BYTES);
-            block[at] ^= 1 << bit;
+            let flip_offset = 64 + position % (64 + count * ENTRY_BYTES);
+            block[flip_offset] ^= 1 << bit;
             prop_assert_eq!(decode_tombstones(&block), None);
         }
 
         #[test]
-        fn record_built_from_verified_payload_passes_verification(units in 1usize..3000) {
-            let bytes = units * SHARD_ALIGN_BYTES;
+        fn record_built_from_verified_payload_passes_verification(alignment_units in 1usize..3000) {
+            let bytes = alignment_units * SHARD_ALIGN_BYTES;
             let start = header_bytes(bytes);
             let mut memory = vec![0xaa; record_bytes(bytes)];
             memory[start..start + bytes].iter_mut().zip(1u8..=251).for_each(|(byte, value)| *byte = value);
@@ -353,10 +353,10 @@ mod tests {
             let header = ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch, disk: disk_id, digest };
             prop_assert!(VerifiedRecord::from_verified_payload(vec![0; record_bytes(bytes) - 1], header, &sums).is_none());
             prop_assert!(VerifiedRecord::from_verified_payload(memory.clone(), header, &sums[1..]).is_none());
-            let built_record = VerifiedRecord::from_verified_payload(memory, header, &sums).unwrap();
-            let copy = built_record.bytes().to_vec();
+            let record_from_payload = VerifiedRecord::from_verified_payload(memory, header, &sums).unwrap();
+            let copy = record_from_payload.bytes().to_vec();
             let Ok(verified_record) = VerifiedRecord::verify(copy, start + bytes) else { panic!("the record failed verification") };
-            prop_assert_eq!((verified_record.header(), verified_record.bytes()), (built_record.header(), built_record.bytes()));
+            prop_assert_eq!((verified_record.header(), verified_record.bytes()), (record_from_payload.header(), record_from_payload.bytes()));
         }
 
         #[test]

@@ -2,7 +2,8 @@
 //! tombstone removes the copy that it identifies.
 //!
 //! Records are applied in write order. Invariant: reapplying a record is harmless as long as all
-//! later records are reapplied too, so replay may start anywhere before the first unindexed record.
+//! later records are reapplied too. Replay may therefore start anywhere before the first unindexed
+//! record.
 
 use super::index::{Index, IndexRow};
 use super::record::ShardKey;
@@ -13,7 +14,8 @@ use std::collections::BTreeMap;
 /// The index changes for one record.
 #[derive(Default)]
 pub(super) struct RedoChanges {
-    /// The record's copy, unless the index has a later one.
+    /// The row to add for the record's shard. `None` if the index already has this copy or a later
+    /// one.
     pub(super) added_row: Option<(ShardKey, IndexRow)>,
     /// The older copy that the record supersedes.
     replaced_row: Option<IndexRow>,

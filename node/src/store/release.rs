@@ -1,8 +1,8 @@
 //! Returns the space of free segments to the file system, by truncating them to their headers.
 //!
-//! The file and its generation stay, so recovery sees a segment without records, and tombstones
-//! that refer to the generation are kept. Invariant: only recyclable segments are truncated, so a
-//! crash before or after the truncation loses nothing that is needed.
+//! The file keeps its header and generation, so recovery sees a segment without records, and
+//! tombstones that refer to the generation are kept. Invariant: only recyclable segments are
+//! truncated, so a crash before or after the truncation loses nothing that is needed.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
 use super::segment::{FIRST_RECORD_OFFSET, file_name};
@@ -13,30 +13,33 @@ use std::io;
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
-/// How long a segment stays free before it is truncated. Until then a steady load reuses it, and
-/// reads that located a record just before it was deleted or moved can finish.
+/// How long a segment stays free before it is truncated. The delay lets a steady write load reuse
+/// the segment. It also lets reads finish that located a record just before the record was deleted
+/// or moved.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(15);
 /// One free segment stays allocated for every this many segments of live data.
-const LIVE_SEGMENTS_PER_KEPT: u64 = 16;
-const KEPT_SEGMENTS_MAX: u64 = 4;
-/// Time after which a round stops, since the appender may be waiting for this thread.
-const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
+const LIVE_SEGMENTS_PER_RETAINED_SEGMENT: u64 = 16;
+const RETAINED_SEGMENTS_MAX: u64 = 4;
+/// Time limit for one pass over the free segments, since the appender may be waiting for this
+/// thread.
+const PASS_DURATION_MAX: Duration = Duration::from_millis(50);
 
-/// When each free, allocated segment was first seen, by generation.
+/// Maps the generation of each free, untruncated segment to the time when it was first seen free.
 #[derive(Default)]
 pub(super) struct SegmentReleaser(HashMap<u64, Instant>);
 
 impl SegmentReleaser {
-    /// Truncates the segments that have been free for long enough, beyond a small reserve. Must run
-    /// on the maintenance thread, the only one that recycles segments.
+    /// Truncates the segments that have been free for `RELEASE_DELAY`, except for a small reserve.
+    /// Must run on the maintenance thread, the only one that recycles segments.
     pub(super) fn run<D: Disk>(
         &mut self,
         shared: &Shared<D>,
         engine: &mut D::Engine,
     ) -> io::Result<()> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let live_segments = shared.space.live_totals().1 / u64::from(shared.space.segment_bytes);
-        let kept_count = (live_segments / LIVE_SEGMENTS_PER_KEPT).min(KEPT_SEGMENTS_MAX) as usize;
+        let retained_count = (live_segments / LIVE_SEGMENTS_PER_RETAINED_SEGMENT)
+            .min(RETAINED_SEGMENTS_MAX) as usize;
         let free_segments: Vec<(u32, u64)> = {
             let state = shared.space.lock();
             let numbers = state.recyclable_segments().into_iter();
@@ -47,13 +50,14 @@ impl SegmentReleaser {
                 })
                 .collect()
         };
-        let previous_times = std::mem::take(&mut self.0);
+        let free_since_by_generation = std::mem::take(&mut self.0);
         for (position, (number, generation)) in free_segments.into_iter().enumerate() {
-            let free_since = previous_times.get(&generation).copied();
+            let free_since = free_since_by_generation.get(&generation).copied();
             self.0.extend(free_since.map(|time| (generation, time)));
-            let is_due = position >= kept_count
+            let should_truncate = position >= retained_count
                 && free_since.is_some_and(|time| time.elapsed() >= RELEASE_DELAY.scaled());
-            if free_since.is_some() && !is_due || started.elapsed() > ROUND_TIME_MAX {
+            if free_since.is_some() && !should_truncate || started_at.elapsed() > PASS_DURATION_MAX
+            {
                 continue;
             }
             let file = match shared.disk.open(&file_name(number)) {
@@ -62,7 +66,7 @@ impl SegmentReleaser {
                 Err(_) => continue,
                 Ok(file) => file,
             };
-            if is_due {
+            if should_truncate {
                 let result = shared.disk.truncate(&file, FIRST_RECORD_OFFSET.into());
                 match result.and_then(|()| engine.flush(&file)) {
                     // Copy-on-write file systems need free space to truncate a file.
@@ -70,11 +74,11 @@ impl SegmentReleaser {
                     result => result?,
                 }
             }
-            // This also finds the segments that an earlier run truncated.
+            // The length check also detects segments that were truncated before a restart.
             if shared.disk.length(&file)? <= u64::from(FIRST_RECORD_OFFSET) {
                 shared.space.lock().released_segments.insert(number);
             } else {
-                self.0.entry(generation).or_insert(started);
+                self.0.entry(generation).or_insert(started_at);
             }
         }
         Ok(())

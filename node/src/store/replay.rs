@@ -46,9 +46,9 @@ fn rewrite_range<E: Engine>(
 }
 
 /// Returns whether a segment covered by the checkpoint has no summary, and so may hold shards that
-/// the index does not count. Empty segments are ignored: one is left behind if the disk fills up
-/// during its creation.
-fn lacks_summaries<D: Disk>(
+/// the index does not count. Empty segments are ignored, because they are left behind when the disk
+/// fills up while a segment is being created.
+fn has_segment_without_summary<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
     summaries: &BTreeMap<u32, SegmentSummary>,
@@ -70,9 +70,9 @@ fn lacks_summaries<D: Disk>(
 enum ReplayRange {
     /// The records from this offset on, which were written after the checkpoint.
     AfterCheckpoint(u32),
-    /// The whole segment, which is in the checkpoint's gap.
+    /// The whole segment, because it lies in the gap (the part of the log that is not indexed).
     Gap,
-    /// Scan from this offset, only to find the end of the log.
+    /// The records from this offset on, scanned only to find the end of the log.
     FindLogEnd(u32),
 }
 
@@ -106,7 +106,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             .map(|checkpoint| checkpoint.position)
             .unwrap_or_default();
         if start_position.order > highest_order
-            || lacks_summaries(disk, &segments, &summaries, start_position)?
+            || has_segment_without_summary(disk, &segments, &summaries, start_position)?
         {
             tracing::warn!(
                 "the shard index's checkpoint is newer than the disk's segments, or omits one of them; rebuilding the index"
@@ -139,9 +139,9 @@ impl<'a, D: Disk> Replay<'a, D> {
             (unsummarised_segments, headers_below_order.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
-        // A full disk may have used up order numbers for generations that never started. Do not
-        // reuse those numbers: the next startup would assume that the checkpoint covers the new
-        // generation.
+        // On a full disk, `order` values may have been assigned to segment generations that were
+        // never created. Do not reuse those values, or the next startup would assume that the
+        // checkpoint covers the new generation.
         state.next_order = state.next_order.max(headers_below_order.unwrap_or(0));
         Ok(Self {
             disk,
@@ -156,9 +156,10 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     /// Replays the checkpoint's gap and everything after the checkpoint, in write order.
     ///
-    /// If that is more than `foreground_segments_max` segments, most of the work is left to the
-    /// background backfill. In that case, without an existing gap, this method only finds the end
-    /// of the log. With one, it skips the gap and replays the records after the checkpoint.
+    /// If this covers more than `foreground_segments_max` segments, most of the work is left to the
+    /// background backfill. If the checkpoint has no gap, this method then only finds the end of
+    /// the log. If it has a gap, the method skips the gap and replays the records after the
+    /// checkpoint.
     pub(super) fn run(
         &mut self,
         foreground_segments_max: usize,
@@ -171,8 +172,9 @@ impl<'a, D: Disk> Replay<'a, D> {
             .collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.start_position.order;
-        // Find the segment that may hold a torn write. Preallocated segments may be empty, so it is
-        // the last segment with records, or else the one that was active at the checkpoint.
+        // Find the segment that may hold a torn write. That is the last segment with records, since
+        // preallocated segments may be empty. If no later segment has records, it is the one that
+        // was active at the checkpoint.
         let checkpoint_segment_index = headers
             .iter()
             .position(|header| header.order == self.start_position.order)
@@ -202,21 +204,21 @@ impl<'a, D: Disk> Replay<'a, D> {
         // the log ends with the previous segment. The log must have an end: otherwise the next
         // checkpoint would precede all segments, and the following startup would treat them as
         // empty and overwrite them.
-        let previous_segment = headers
+        let fallback_end_segment = headers
             .last()
             .copied()
             .filter(|header| header.order < self.start_position.order);
         headers
             .retain(|header| header.order >= self.start_position.order || is_in_gap(header.order));
-        let is_deferred = headers.len() > foreground_segments_max;
+        let needs_backfill = headers.len() > foreground_segments_max;
         self.progress.start(headers.len());
-        if is_deferred && gap.is_none() {
+        if needs_backfill && gap.is_none() {
             return self.defer_to_backfill(headers.last());
         }
         let mut log_end = None;
         for (segments_remaining, header) in (0..headers.len()).rev().zip(headers) {
             let range = match is_in_gap(header.order) {
-                true if !is_deferred => ReplayRange::Gap,
+                true if !needs_backfill => ReplayRange::Gap,
                 true if header.order < self.start_position.order => continue,
                 _ if header.order == self.start_position.order => {
                     ReplayRange::AfterCheckpoint(self.start_position.offset)
@@ -226,7 +228,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             let end_offset = self.replay_segment(
                 &header,
                 range,
-                segments_remaining == 0 && previous_segment.is_none(),
+                segments_remaining == 0 && fallback_end_segment.is_none(),
             )?;
             if range == ReplayRange::Gap {
                 self.state.gap = self
@@ -240,7 +242,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             });
         }
         // Treat the previous segment as full: recovery would not look for records appended to it.
-        Ok(previous_segment
+        Ok(fallback_end_segment
             .map(|header| LogEnd {
                 segment_number: header.number,
                 offset: header.segment_bytes,

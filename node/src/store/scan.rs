@@ -7,12 +7,13 @@
 //! - its block table matches the digest.
 //!
 //! In the last segment written, payloads are verified too, because the last group commit may be
-//! torn. Torn records must be erased. Otherwise a later rebuild would accept them as shards, since
-//! that segment would no longer be the last. An unreadable record may be intact, so it is not
-//! treated as torn.
+//! torn. Torn records must be erased. Otherwise a later index rebuild would accept them, because it
+//! verifies payloads only in the segment that is last by then. An unreadable record may be intact,
+//! so it is not treated as torn.
 //!
 //! After damage, the scan continues block by block, so bit rot in one record loses only that
-//! record. A payload cannot imitate a record, since the generation id is secret.
+//! record. Object data cannot be mistaken for a record, because clients cannot know the segment's
+//! random generation id.
 //!
 //! Invariant: the scan never panics on any input, and visits each block once.
 
@@ -157,7 +158,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         }
         let record_bytes = stamp.record_bytes;
         let mut is_unreadable = false;
-        let content = match (tombstones, shard_header) {
+        let entry_content = match (tombstones, shard_header) {
             (Some(tombstones), _) if record_bytes == BLOCK_BYTES_U32 => {
                 Entry::Tombstones(tombstones)
             }
@@ -180,7 +181,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             offset,
             record_bytes,
             sequence: stamp.sequence,
-            entry: content,
+            entry: entry_content,
             is_unreadable,
         })
     }

@@ -1,5 +1,5 @@
-//! Segment files and their headers. A segment is filled sequentially with records, and each use of
-//! the file is a new generation.
+//! Segment files and their headers. A segment is filled sequentially with records, and starts a new
+//! generation each time its file is reused.
 //!
 //! ```text
 //!      0  magic "10-4segm" | 8 version u16 | 10 zero [6] | 16 generation u64 | 24 order u64 | 32 min sequence u64 | 40 target generation u64 |
@@ -9,8 +9,9 @@
 //! ```
 //!
 //! The generation is a random id that is never disclosed, so object data cannot be mistaken for a
-//! record header of this segment. The order is the generation's number on the disk, in write order.
-//! No record of this generation has a sequence number below `min_sequence`.
+//! record header of this segment. The `order` field numbers the disk's generations in the order in
+//! which they were written. No record of this generation has a sequence number below
+//! `min_sequence`.
 //!
 //! Invariant: when a segment is recycled, the two copies of its header are written and flushed in
 //! turn, so one of them is always intact.
@@ -107,8 +108,8 @@ impl SegmentHeader {
         (magic == MAGIC && version == FORMAT_VERSION).then_some(header)
     }
 
-    /// Writes and flushes the two copies in turn, so that after a crash one of them, old or new, is
-    /// intact.
+    /// Writes and flushes the two copies in turn, so that a crash leaves at least one intact copy,
+    /// of either the old or the new header.
     pub(super) fn write<E: Engine>(&self, engine: &mut E, file: &E::File) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (dest, byte) in block.iter_mut().zip(self.to_bytes()) {
@@ -122,8 +123,8 @@ impl SegmentHeader {
     }
 
     /// Reads the files' headers concurrently, and returns the newer valid copy for each file. If a
-    /// file has no valid copy but an unreadable one, its result is the read error, since that copy
-    /// may be intact.
+    /// file has no valid copy and a read failed, its result is the read error, since the unread
+    /// copy may be intact.
     pub(super) fn read<E: Engine>(
         engine: &mut E,
         files: &[E::File],

@@ -128,15 +128,16 @@ impl<D: Disk> Shared<D> {
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
         // The size of a closed or incomplete index is not representative.
-        let is_incomplete = index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
+        let is_index_incomplete =
+            index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
         let mut state = self.space.lock();
-        if !is_incomplete {
+        if !is_index_incomplete {
             state.full_index_bytes = Some(index_bytes);
         }
         // Reserve space for the complete index. Otherwise segments could take the space that a
         // rebuild needs, and nothing can be deleted while the index is incomplete.
-        let known_index_bytes = state.full_index_bytes;
-        let expected_index_bytes = known_index_bytes
+        let last_complete_index_bytes = state.full_index_bytes;
+        let expected_index_bytes = last_complete_index_bytes
             .unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
         // The index grows with the data, and temporarily needs twice its size while it merges
         // files.
@@ -165,8 +166,8 @@ impl<D: Disk> Shared<D> {
             .is_ok_and(|free_bytes| free_bytes >= needed_bytes)
     }
 
-    /// Handles an index read error. Usually returns a retryable error, since the index will become
-    /// readable again or be rebuilt.
+    /// Converts an index read error to a `ShardError`, and starts a rebuild if the index is
+    /// damaged. The result is retryable unless the disk is poisoned.
     pub(super) fn handle_index_error(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
             tracing::debug!(
@@ -182,8 +183,8 @@ impl<D: Disk> Shared<D> {
         ShardError::Overloaded
     }
 
-    /// Marks the index as damaged, so that it is no longer read and the maintenance thread replaces
-    /// it.
+    /// Marks the index as damaged, which stops reads from it. The maintenance thread then replaces
+    /// the index.
     pub(super) fn mark_index_broken(&self, error: &fjall::Error) {
         if self.index.mark_broken() {
             let dir = self.disk.index_dir();
@@ -199,8 +200,8 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Returns the copy's location. A row whose segment was recycled counts as `NotFound`. While
-    /// the index is incomplete, a copy without a row may still exist, so a miss returns the
-    /// retryable `Overloaded`.
+    /// the index is incomplete, a copy without a row may still exist, so a failed lookup returns
+    /// the retryable `Overloaded`.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let index_generation = self.index.generation();
         match self.locate_indexed(key) {

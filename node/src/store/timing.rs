@@ -12,7 +12,7 @@ static CLOCK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// Maximum number of concurrent operations of one kind, which is the number of reader threads.
 const CONCURRENT_OPS_MAX: usize = 2;
 
-/// Times one kind of operation, of which up to [`CONCURRENT_OPS_MAX`] run at once.
+/// Times one kind of operation. Up to [`CONCURRENT_OPS_MAX`] operations may run at once.
 #[derive(Default)]
 pub(super) struct OpTimer {
     latencies: Histogram,
@@ -28,12 +28,12 @@ fn now_ms() -> u64 {
 impl OpTimer {
     pub(super) fn time<T>(&self, operation: impl FnOnce() -> T) -> T {
         let now = now_ms();
-        let try_claim = |started_ms: &&AtomicU64| {
+        let try_claim_slot = |started_ms: &&AtomicU64| {
             started_ms
                 .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok()
         };
-        let slot = self.start_times_ms.iter().find(try_claim);
+        let slot = self.start_times_ms.iter().find(try_claim_slot);
         let started_at = Instant::now();
         let result = operation();
         self.latencies.record(started_at.elapsed());
@@ -68,7 +68,7 @@ pub(super) struct DiskTimers {
     pub(super) reads: OpTimer,
     /// Index lookups; the index is on the same disk.
     pub(super) lookups: OpTimer,
-    /// Waits for zeroed space or for a new segment.
+    /// Time spent waiting for zeroed space or for a new segment.
     pub(super) waits: OpTimer,
     pub(super) errors: AtomicU64,
 }
@@ -89,7 +89,8 @@ impl DiskTimers {
             .unwrap_or(0)
     }
 
-    /// Returns `result`, counting it if it is a disk error. A truncated file does not count.
+    /// Increments the error counter if `result` is a disk error, and returns `result` unchanged.
+    /// Reading past the end of a file is not counted.
     pub(super) fn count_errors(&self, result: io::Result<()>) -> io::Result<()> {
         if result
             .as_ref()
@@ -110,13 +111,13 @@ mod tests {
     fn hung_operation_is_visible_before_it_finishes() {
         let timers = DiskTimers::default();
         assert_eq!(timers.oldest_operation_age_ms(), 0);
-        let busy_ms = timers.flushes.time(|| {
+        let oldest_age_ms = timers.flushes.time(|| {
             std::thread::sleep(Duration::from_millis(20));
             // Another operation finishing does not hide the one in progress.
             timers.flushes.time(|| {});
             timers.oldest_operation_age_ms()
         });
-        assert!(busy_ms >= 19, "{busy_ms}");
+        assert!(oldest_age_ms >= 19, "{oldest_age_ms}");
         assert_eq!(
             (
                 timers.oldest_operation_age_ms(),

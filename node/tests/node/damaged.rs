@@ -21,7 +21,7 @@ pub fn retry_while_busy<T>(
             Err(ShardError::Overloaded) => {
                 assert!(
                     started_at.elapsed() < REBUILD_TIMEOUT,
-                    "the target stayed busy"
+                    "the disk still returned Overloaded after the index rebuild timeout"
                 );
             }
             response => return response,

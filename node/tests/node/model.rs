@@ -175,14 +175,14 @@ impl Model {
         // Ignore errors: the flush fails if the index still has undetected damage from an earlier
         // step.
         let _ = flush_memtables(&dir, &["rows", "meta"]);
-        let open_store = if is_open { self.open_store() } else { None };
+        let store_opened_before_damage = if is_open { self.open_store() } else { None };
         let files: Vec<_> = list_files(&dir)
             .into_iter()
             .filter(|path| file_length(path) > 0)
             .collect();
         let path = &files[file_index % files.len()];
         flip_bytes(path, offset % file_length(path));
-        self.disk_store = open_store.or_else(|| self.open_store());
+        self.disk_store = store_opened_before_damage.or_else(|| self.open_store());
     }
 
     fn save_index_copy(&mut self) {
@@ -287,7 +287,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         5 => shard_numbers().prop_map(Step::Store),
         2 => shard_numbers().prop_map(Step::Delete),
-        1 => any::<bool>().prop_map(|index| Step::Reopen { keep_index: index }),
+        1 => any::<bool>().prop_map(|keep_index| Step::Reopen { keep_index }),
         1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::CorruptIndex { file_index: file, offset, is_open: open }),
         2 => (shard_numbers(), any::<u64>(), any::<bool>())
             .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight, seed, stale_index }),
@@ -313,13 +313,13 @@ proptest! {
     #[test]
     fn damaged_segment_never_yields_wrong_data_or_panics(
         corruptions in prop::collection::vec((0..SEGMENT_BYTES as usize, 1..9000_usize, any::<u8>()), 1..5),
-        rebuild: bool,
+        should_rebuild_index: bool,
     ) {
         let mut fixture = Fixture::new();
         let disk_settings = settings(SEGMENT_BYTES, SEGMENT_COUNT);
-        let target = create(fixture.disk.clone(), disk_settings).unwrap();
+        let store_under_test = create(fixture.disk.clone(), disk_settings).unwrap();
         for number in 0..SHARD_COUNT {
-            prop_assert_eq!(wait(&start_store(&target, number, shard_size(number))), Ok(()));
+            prop_assert_eq!(wait(&start_store(&store_under_test, number, shard_size(number))), Ok(()));
         }
         fixture.disk.corrupt(&file_name(0), |contents| {
             for (offset, bytes, fill_byte) in &corruptions {
@@ -327,20 +327,20 @@ proptest! {
                 contents[(*offset).min(end)..end].fill(*fill_byte);
             }
         });
-        let target = if rebuild {
-            drop(target);
+        let store_under_test = if should_rebuild_index {
+            drop(store_under_test);
             fixture.cut_power(0, None);
             open(fixture.disk.clone(), disk_settings).unwrap()
         } else {
-            target
+            store_under_test
         };
         for number in 0..SHARD_COUNT {
             // `fetch` verifies the bytes it returns.
-            let result = fetch(&target, number, shard_size(number));
+            let result = fetch(&store_under_test, number, shard_size(number));
             prop_assert!(matches!(result, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", result);
             if result.is_err() {
-                prop_assert_eq!(wait(&start_store(&target, number, shard_size(number))), Ok(()));
-                prop_assert_eq!(fetch(&target, number, shard_size(number)), Ok(()));
+                prop_assert_eq!(wait(&start_store(&store_under_test, number, shard_size(number))), Ok(()));
+                prop_assert_eq!(fetch(&store_under_test, number, shard_size(number)), Ok(()));
             }
         }
     }

@@ -1,12 +1,12 @@
 //! Checks that a simulated power cut detects premature acknowledgements and unsynced directory
-//! entries: acknowledged shards are lost with the bugs planted, and none without.
+//! entries: acknowledged shards are lost when either bug is injected, and none are lost otherwise.
 
 use crate::support::{Fixture, create, fetch, open, run_in_subprocess, settings, store};
 use tenfour_types::bugs::{Bug, plant};
 
 const SHARD_BYTES: usize = 100_032;
 const SHARD_COUNT: u64 = 8;
-const LOST_PREFIX: &str = "acknowledged, and lost: ";
+const LOST_COUNT_PREFIX: &str = "acknowledged shards lost: ";
 
 /// The planted bug is process-wide, so each case runs in its own subprocess.
 #[test]
@@ -28,7 +28,7 @@ fn power_cut_subprocess() {
         .into_iter()
         .filter(|number| fetch(&disk_store, *number, SHARD_BYTES).is_err())
         .count();
-    println!("\n{LOST_PREFIX}{lost_count}");
+    println!("\n{LOST_COUNT_PREFIX}{lost_count}");
 }
 
 fn count_lost_shards(bug: Option<Bug>) -> usize {
@@ -36,7 +36,7 @@ fn count_lost_shards(bug: Option<Bug>) -> usize {
     let output = run_in_subprocess("planted::power_cut_subprocess", &[env_var]);
     let lost_count = output
         .lines()
-        .find_map(|line| line.strip_prefix(LOST_PREFIX));
+        .find_map(|line| line.strip_prefix(LOST_COUNT_PREFIX));
     lost_count
         .unwrap_or_else(|| panic!("{output}"))
         .parse()

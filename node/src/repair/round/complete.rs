@@ -6,9 +6,9 @@
 //! lose.
 //!
 //! The slot's completion is therefore deferred, and the slot keeps its previous disks, until the
-//! misplaced shards are home. A round waits only briefly for that; the next round checks again. The
-//! shards of an unrecoverable stripe stay misplaced forever, so a slot that only such stripes block
-//! is eventually reported as complete anyway.
+//! misplaced shards are back on their home disks. A round waits only briefly for that; the next
+//! round checks again. The shards of an unrecoverable stripe stay misplaced forever. A slot that is
+//! blocked only by such stripes is therefore reported as complete after a timeout.
 
 use super::super::RoundError;
 use super::super::assignment::RepairAssignment;
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STUCK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Slots of this node, with their disks.
-type Slots = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
+type SlotDisks = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
 /// For each slot, the number of stripes that would lose fault tolerance if the slot were reported
 /// as complete.
 type WeakenedStripeCounts = BTreeMap<(PlacementGroupId, ShardIndex), usize>;
@@ -59,12 +59,12 @@ impl DeferredSlots {
         let mut deferrals = self.0.lock();
         deferrals.retain(|slot, _| weakened_stripes.contains_key(slot));
         let is_deferred = |(slot, stripe_count): (&(PlacementGroupId, ShardIndex), &usize)| {
-            let (min_stripe_count, improved_at) =
+            let (min_stripe_count, last_decreased_at) =
                 deferrals.entry(*slot).or_insert((*stripe_count, now));
             if *stripe_count < *min_stripe_count {
-                (*min_stripe_count, *improved_at) = (*stripe_count, now);
+                (*min_stripe_count, *last_decreased_at) = (*stripe_count, now);
             }
-            (now.duration_since(*improved_at) < STUCK_TIMEOUT.scaled()).then_some(*slot)
+            (now.duration_since(*last_decreased_at) < STUCK_TIMEOUT.scaled()).then_some(*slot)
         };
         weakened_stripes.iter().filter_map(is_deferred).collect()
     }
@@ -83,7 +83,7 @@ impl Round<'_> {
             .moving_slots()
             .iter()
             .filter(|(slot, _)| !unfinished_slots.contains(slot));
-        let mut remaining_slots: Slots =
+        let mut remaining_slots: SlotDisks =
             finished_slots.map(|(slot, disk)| (*slot, *disk)).collect();
         let deadline = Instant::now() + MISPLACED_WAIT_TIMEOUT.scaled();
         while !remaining_slots.is_empty() {
@@ -102,7 +102,7 @@ impl Round<'_> {
                      their assigned disks"
                 );
             }
-            let (waiting_slots, complete_slots): (Slots, Slots) = remaining_slots
+            let (waiting_slots, complete_slots): (SlotDisks, SlotDisks) = remaining_slots
                 .into_iter()
                 .partition(|(slot, _)| deferred_slots.contains(slot));
             self.report_complete(&complete_slots, epoch).await?;
@@ -129,7 +129,7 @@ impl Round<'_> {
     /// the slot were reported as complete.
     async fn count_weakened_stripes(
         &self,
-        slots: &Slots,
+        slots: &SlotDisks,
         full_disks: &BTreeSet<DiskId>,
     ) -> Result<WeakenedStripeCounts, RoundError> {
         let metadata = &self.worker.metadata;
@@ -174,7 +174,7 @@ impl Round<'_> {
         Ok(weakened_stripes)
     }
 
-    async fn report_complete(&self, slots: &Slots, epoch: Epoch) -> Result<(), RoundError> {
+    async fn report_complete(&self, slots: &SlotDisks, epoch: Epoch) -> Result<(), RoundError> {
         let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
             BTreeMap::new();
         for (slot, disk) in slots {

@@ -2,9 +2,10 @@
 //! responds.
 //!
 //! Before data is returned, the record's header, the digest of its checksum table and the CRC of
-//! each block are verified. The block CRCs are skipped if the peer verifies them itself. The stamp
-//! and header confirm that the right record was read. Only the requested blocks are read, plus the
-//! record's first block, which holds the header and table.
+//! each block are verified. The block CRCs are skipped if the peer verifies them itself. The header
+//! and the stamp (the prefix with the segment generation and sequence number) confirm that the
+//! right record was read. Only the requested blocks are read, plus the record's first block, which
+//! holds the header and table.
 //!
 //! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk. Several
 //! unreadable copies take the disk out of service ([`ReadFailures`]).
@@ -39,18 +40,18 @@ use tenfour_types::shard_service::{ShardError, ShardTable};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Batch size of the long-read queue while the short-read queue is busy. With larger batches, short
+/// Maximum batch size for long reads while the short-read queue is busy. With larger batches, short
 /// reads would wait behind long ones in the device's own queue.
 const CONTENDED_BATCH_JOBS_MAX: usize = 2;
-/// How long after a short read the long lane's batches stay small.
+/// How long batches of long reads stay small after a short read.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of queued verifications.
 const PENDING_VERIFICATIONS_MAX: usize = 4096;
-/// Attempts to read a whole copy before it counts as unreadable.
+/// Number of failed reads after which a shard copy counts as unreadable.
 const READ_ATTEMPTS_MAX: usize = 3;
 
-/// Returns the buffer size for a fetch of `bytes`: the range and the record's first block, each
-/// rounded to whole disk blocks.
+/// Returns the buffer size needed to fetch `bytes` bytes. The buffer holds the requested range and
+/// the record's first block, each rounded to whole disk blocks.
 pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
@@ -74,7 +75,7 @@ pub type VerifyCallback = Box<dyn FnOnce(Result<(), ShardError>) + Send>;
 #[derive(Clone, Copy, Debug)]
 pub struct FetchRange {
     pub key: ShardKey,
-    /// First payload byte, a multiple of `CRC_BLOCK_BYTES`.
+    /// Offset within the payload. Must be a multiple of `CRC_BLOCK_BYTES`.
     pub offset: u32,
     /// Length of the range, which must end at a block boundary or at the end of the payload.
     pub bytes: u32,
@@ -83,7 +84,7 @@ pub struct FetchRange {
 pub(super) enum ReadJob<M> {
     Fetch {
         request: FetchRange,
-        /// The caller verifies the blocks.
+        /// Whether to skip the block CRCs, because the caller verifies them.
         skip_verification: bool,
         memory: M,
         callback: FetchCallback<M>,
@@ -321,9 +322,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     /// Reads and verifies a whole record, retrying once if it moved meanwhile.
     fn verify(&mut self, key: &ShardKey, scratch: &mut AlignedBuffer) -> Result<(), ShardError> {
-        let initial_location = self.shared.locate(key);
+        let location_before_read = self.shared.locate(key);
         match self.verify_once(key, scratch) {
-            Err(_) if self.shared.locate(key) != initial_location => self.verify_once(key, scratch),
+            Err(_) if self.shared.locate(key) != location_before_read => {
+                self.verify_once(key, scratch)
+            }
             result => result,
         }
     }

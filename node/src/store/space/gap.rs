@@ -10,10 +10,11 @@ use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::record::record_bytes;
 
 /// Disk space per index row.
-const ROW_BYTES: u64 = 64;
+const INDEX_ROW_BYTES: u64 = 64;
 
 impl<F> State<F> {
-    /// Returns whether the generation with this order is unindexed, or would be after a crash.
+    /// Returns whether the segment generation numbered `order` is unindexed, or would be after a
+    /// crash.
     pub(in crate::store) fn is_unindexed(&self, order: u64) -> bool {
         [self.gap, self.checkpointed_gap]
             .iter()
@@ -29,7 +30,9 @@ impl<F> State<F> {
             .values()
             .filter(|segment| self.is_unindexed(segment.header.order))
             .count();
-        unindexed_count as u64 * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64) * ROW_BYTES
+        unindexed_count as u64
+            * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64)
+            * INDEX_ROW_BYTES
     }
 
     /// Resets the accounting for a new, empty index: everything written so far becomes the gap.

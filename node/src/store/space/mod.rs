@@ -2,9 +2,9 @@
 //! space zeroed ahead.
 //!
 //! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
-//! records. Invariant: records are placed only in space that the file already has, so they cannot
-//! run out of space. While records are small, that space was also written and flushed, so that
-//! their `fdatasync` has no metadata to persist.
+//! records. Invariant: records are placed only in space that the file already has, so record writes
+//! cannot fail with `ENOSPC`. While records are small, that space is also zeroed and flushed in
+//! advance, so that `fdatasync` has no file metadata to persist.
 
 mod gap;
 mod spare;
@@ -21,7 +21,7 @@ use std::sync::atomic::AtomicU64;
 
 pub(super) struct Space<F> {
     state: Mutex<State<F>>,
-    /// Signalled when maintenance has work.
+    /// Signalled when the maintenance thread has work.
     pub(super) maintenance_wakeup: Condvar,
     /// Signalled when space is ready, or is known to have run out.
     pub(super) space_ready: Condvar,
@@ -45,7 +45,8 @@ pub(super) enum AllocationPurpose {
     Shard,
     Tombstone,
     Move,
-    /// A tombstone for a moved record's old copy, or one that is itself being moved.
+    /// A tombstone that compaction writes: either for the old copy of a moved record, or to move an
+    /// existing tombstone.
     MovedTombstone,
 }
 
@@ -77,7 +78,7 @@ impl<F> Space<F> {
             moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
-        // Start with enough free segments that tombstones may be written to the active segment.
+        // Initialise the free segment count high enough to allow tombstones in the active segment.
         // Otherwise that segment would never be sealed and compacted.
         space.lock().free_segment_count = space.reserved_segments(AllocationPurpose::Tombstone);
         space

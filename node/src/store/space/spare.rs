@@ -33,9 +33,9 @@ impl<F> Space<F> {
             * u64::from(self.segment_bytes)
     }
 
-    /// Returns how many segments must remain free for an allocation with this purpose to be
-    /// allowed. With two or more spares, tombstones leave the last spare to compaction. Otherwise
-    /// tombstones could fill it, at one block each, and no space could be reclaimed.
+    /// Returns how many free segments an allocation with this purpose must leave. With two or more
+    /// spares, tombstones leave the last spare to compaction. Otherwise tombstone records, which
+    /// take a whole block each, could fill that spare, and no space could be reclaimed.
     pub(in crate::store) fn reserved_segments(&self, purpose: AllocationPurpose) -> u64 {
         match purpose {
             AllocationPurpose::Shard => self.spare_segments(),
@@ -52,7 +52,7 @@ impl<F> State<F> {
         self.count_free_segments_with(space, &self.recyclable_segments())
     }
 
-    /// Like `free_segments`, with the recyclable segments already known.
+    /// Like `free_segments`, but takes the list of recyclable segments instead of computing it.
     pub(in crate::store) fn count_free_segments_with(
         &self,
         space: &Space<F>,
@@ -67,10 +67,10 @@ impl<F> State<F> {
             + (creatable_segments + released_count).min(self.creatable_files)
     }
 
-    /// Raises `free_segment_count` if more segments have become free. It never lowers the count;
-    /// only taking a segment does. This keeps the index's temporary use of disk space from stopping
-    /// writes to the active segment. Counting is slow with many segments, so it is skipped once all
-    /// spares are free.
+    /// Raises `free_segment_count` if more segments have become free. The count drops only when a
+    /// segment is taken, so that writes to the active segment continue while the index temporarily
+    /// uses extra disk space. Counting is slow with many segments, so it is skipped once all spares
+    /// are free.
     pub(in crate::store) fn update_free_count(&mut self, space: &Space<F>) {
         if self.free_segment_count < space.spare_segments() {
             self.free_segment_count = self.free_segment_count.max(self.free_segments(space));

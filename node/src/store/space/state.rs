@@ -10,22 +10,24 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
-/// Maximum bytes moved per flush, unless a single record is longer.
+/// Maximum bytes that compaction moves per flush, unless a single record is longer.
 pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
 /// Bounds on the bytes zeroed ahead of the last record. Within these bounds, the amount grows with
 /// the data on the disk.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// Only half of the zero-ahead range is zeroed with priority, so a move batch larger than that half
-// could wait forever.
+// Only the first half of the zero-ahead range is zeroed with priority. A compaction batch larger
+// than that half could wait for space forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
-/// From this mean record size on, writing every byte twice costs more than the journal commit with
-/// which each flush persists the first write to an allocated extent.
+/// Mean record size from which space is only allocated, not zeroed. Zeroing writes every byte
+/// twice, but saves a file system journal commit on each flush. For large records the commit is
+/// cheaper.
 const LARGE_RECORD_BYTES: u32 = 256 << 10;
-/// Below this mean record size, space is zeroed again. The gap keeps a mixed load from alternating.
+/// Mean record size below which zeroing resumes. It is lower than `LARGE_RECORD_BYTES`, so that a
+/// mixed load does not keep switching between the two modes.
 const SMALL_RECORD_BYTES: u32 = 16 << 10;
 /// Bytes allocated ahead of large records.
 const ALLOCATE_AHEAD_BYTES: u32 = 8 << 20;
@@ -49,8 +51,8 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) is_full: bool,
     /// Whether no segment is available even for moved records or tombstones.
     pub(in crate::store) is_completely_full: bool,
-    /// Number of free segments when a segment was last taken, raised if more have become free
-    /// since.
+    /// Cached number of free segments. Recomputed when a segment is taken, and otherwise only ever
+    /// raised.
     pub(in crate::store) free_segment_count: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
     pub(in crate::store) creatable_files: u64,
@@ -69,8 +71,8 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) pending_checkpoint: Option<FrozenRows>,
     /// The checkpoint is waiting for free disk space.
     pub(in crate::store) is_checkpoint_blocked: bool,
-    /// Order of the last checkpoint's segment. All records in earlier segments are durably indexed,
-    /// except for the gap.
+    /// The `order` of the segment that was active at the last checkpoint. All records in earlier
+    /// segments are durably indexed, except for the gap.
     pub(in crate::store) checkpointed_order: u64,
     /// The part of the log that is missing from the index.
     pub(in crate::store) gap: Option<Gap>,
@@ -78,8 +80,8 @@ pub(in crate::store) struct State<F> {
     /// crash.
     pub(in crate::store) checkpointed_gap: Option<Gap>,
     pub(in crate::store) next_sequence: u64,
-    /// Order of the next generation. Incremented only once that generation's segment has been
-    /// prepared.
+    /// The `order` to assign to the next segment generation. Incremented only once that
+    /// generation's segment has been prepared.
     pub(in crate::store) next_order: u64,
     /// Segments that have changed since the last checkpoint.
     pub(in crate::store) dirty_segments: BTreeSet<u32>,
@@ -89,7 +91,7 @@ pub(in crate::store) struct State<F> {
     mean_record_bytes: u32,
     /// Whether new space is allocated without writing zeroes to it.
     pub(in crate::store) has_large_records: bool,
-    /// Whether some of the space ahead of the heads was allocated but not zeroed.
+    /// Whether some of the space ahead of the write positions was allocated but not zeroed.
     pub(in crate::store) has_unwritten_space: bool,
     pub(super) open_files: HashMap<u32, Arc<F>>,
     pub(super) open_file_order: VecDeque<u32>,
@@ -163,7 +165,7 @@ impl<F> State<F> {
             .map(|segment| segment.header.order + 1)
             .max()
             .unwrap_or(1);
-        let is_dead = |(_, segment): &(&u32, &Segment)| segment.live_stats.records == 0;
+        let has_no_live_records = |(_, segment): &(&u32, &Segment)| segment.live_stats.records == 0;
         Self {
             live_generations: segments
                 .values()
@@ -171,7 +173,7 @@ impl<F> State<F> {
                 .collect(),
             dead_segments: segments
                 .iter()
-                .filter(is_dead)
+                .filter(has_no_live_records)
                 .map(|(number, _)| *number)
                 .collect(),
             dirty_segments: segments.keys().copied().collect(),
@@ -267,8 +269,8 @@ impl<F> State<F> {
             };
     }
 
-    /// Once records have become small, takes back the space that was only allocated, so that it is
-    /// zeroed. Must not be called while space is being zeroed.
+    /// If records have become small, marks the allocated but unzeroed space as not ready, so that
+    /// the maintenance thread zeroes it. Must not be called while space is being zeroed.
     pub(in crate::store) fn withdraw_unwritten_space(&mut self) {
         if !self.has_large_records && std::mem::take(&mut self.has_unwritten_space) {
             for head in [&mut self.active_head, &mut self.next_head]
@@ -281,8 +283,8 @@ impl<F> State<F> {
     }
 
     /// Returns how many bytes to zero ahead. The amount grows with the data on the disk. Zeroing
-    /// the maximum on a new disk would delay its first write, and also writes to other disks that
-    /// share its device.
+    /// the maximum on a new disk would delay its first write, and would slow down other disks on
+    /// the same device.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
         let Some(head) = &self.active_head else {
             return ZERO_AHEAD_BYTES_MIN;
@@ -332,8 +334,8 @@ impl<F> State<F> {
                 .any(needs_checkpoint)
     }
 
-    /// Starts a new generation of a segment, ending the previous one. Returns whether there was a
-    /// previous one.
+    /// Starts a new generation of a segment, ending the previous one. Returns whether the segment
+    /// already existed.
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let previous_segment = self.segments.insert(header.number, Segment::new(header));
         if let Some(previous) = &previous_segment {
@@ -491,9 +493,9 @@ impl<F> State<F> {
     }
 
     /// Returns the segments that can be recycled. Such a segment has no live records, and its
-    /// tombstones refer to no other existing generation. It must also be covered by the checkpoint,
-    /// unless it was prepared before the last restart and never used. Unindexed segments are
-    /// excluded, because they only appear to be empty.
+    /// tombstones refer to no other existing generation. The segment must also be covered by the
+    /// checkpoint, unless it was prepared before the last restart and never used. Unindexed
+    /// segments are excluded, because they only appear to be empty.
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {
         let current_order = self.position().order;
         let is_free = |segment: &Segment| {

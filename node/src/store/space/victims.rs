@@ -25,8 +25,8 @@ impl<F> Space<F> {
         ((self.segment_bytes - FIRST_RECORD_OFFSET) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
 
-    /// Number of copies tombstoned per flush. Keeps a batch small relative to the tombstone
-    /// reserve.
+    /// Number of copies tombstoned per flush. The limit keeps a batch small relative to the space
+    /// reserved for tombstones.
     pub(in crate::store) fn tombstone_batch_size(&self) -> usize {
         (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX)
             * TOMBSTONES_MAX
@@ -74,7 +74,7 @@ impl<F> State<F> {
             (0, u64::from(space.move_batch_bytes()), 0);
         for (index, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
             live_bytes += segment.live_stats.bytes;
-            max_record_bytes = max_record_bytes.max(max_record_size(segment.live_stats));
+            max_record_bytes = max_record_bytes.max(longest_record_bytes_max(segment.live_stats));
             if live_bytes == 0
                 || live_bytes + (index + 1) * max_record_bytes <= index * usable_bytes
             {
@@ -96,7 +96,7 @@ impl<F> State<F> {
             .sum()
     }
 
-    /// Returns the full segments that cannot be recycled yet.
+    /// Returns the segments that are no longer written to and cannot be recycled yet.
     fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
         let (current_order, recyclable_segments) =
             (self.position().order, self.recyclable_segments());
@@ -112,7 +112,7 @@ impl<F> State<F> {
 
 /// Returns an upper bound on the size of a segment's longest record, given that each of the other
 /// records takes at least one block.
-fn max_record_size(live_stats: LiveStats) -> u64 {
+fn longest_record_bytes_max(live_stats: LiveStats) -> u64 {
     let other_records_bytes = live_stats.records.saturating_sub(1) * BLOCK_BYTES as u64;
     live_stats
         .bytes

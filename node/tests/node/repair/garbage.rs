@@ -37,7 +37,7 @@ impl Cluster {
     /// Returns the copies that the stripe table references.
     async fn referenced_copies(&self) -> Copies {
         let map = self.metadata.refresh_map().await.unwrap();
-        let copies_of = |row: StripeRow| {
+        let copies_referenced_by = |row: StripeRow| {
             let map = Arc::clone(&map);
             ShardIndex::all().map(move |index| {
                 let disk_id = row.override_for(index).or(map.home(&row, index)).unwrap();
@@ -54,7 +54,7 @@ impl Cluster {
         self.stripe_rows()
             .await
             .into_iter()
-            .flat_map(copies_of)
+            .flat_map(copies_referenced_by)
             .collect()
     }
 
@@ -78,8 +78,8 @@ impl Cluster {
                 return;
             }
             // Check for lost copies only while no slot is moving, since a shard may not have
-            // reached its slot's new disk yet. The balancer moves slots in batches, so the epoch
-            // must not have changed either.
+            // reached its slot's new disk yet. Also require an unchanged epoch, since the balancer
+            // may have started moving another batch of slots.
             let is_repaired = initial_map
                 .groups
                 .iter()
@@ -172,7 +172,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         }
         let collectors = cluster.start_collectors();
         // Create two unreferenced copies: a shard of an open stripe, which may still be committed,
-        // and a surplus copy such as a hedged write leaves.
+        // and a surplus copy like those left by hedged writes.
         let open_stripe = cluster.lease.allocate_stripe(tenfour_types::MetaGroupId(1));
         cluster.store_orphan(open_stripe.id(), 5).await;
         let committed_stripe = cluster.stripe_rows().await[0].id;
@@ -190,12 +190,12 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         }
         cluster.lease.publish().await.unwrap();
         wait_for_rounds(&collectors, 2).await;
-        let is_of_open_stripe = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
+        let belongs_to_open_stripe = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
         assert_eq!(
             cluster
                 .stored_copies()
                 .iter()
-                .filter(|copy| is_of_open_stripe(copy))
+                .filter(|copy| belongs_to_open_stripe(copy))
                 .count(),
             1
         );
@@ -293,8 +293,8 @@ fn unknown_metadata_state_deletes_nothing() {
             ClusterResponse::StateMark(Some(mark)) => mark,
             other => panic!("{other:?}"),
         };
-        // Simulate a metadata service that was wiped or restored: it has a different mark and does
-        // not know some objects.
+        // Simulate a metadata service that was wiped or restored: its state mark (the id of its
+        // history) differs, and it lacks some objects.
         let set_mark = async |old_mark: StateMark, new_mark| {
             let command = ClusterCommand::SetStateMark {
                 expected_mark: Some(old_mark.mark),
@@ -307,11 +307,11 @@ fn unknown_metadata_state_deletes_nothing() {
                 .unwrap()
                 .unwrap();
         };
-        let foreign_mark = StateMark {
+        let unknown_mark = StateMark {
             mark: 1,
             adopts_all: false,
         };
-        set_mark(mark, foreign_mark).await;
+        set_mark(mark, unknown_mark).await;
         let initial_copies = cluster.stored_copies();
         for number in 0..10 {
             cluster.delete_object(number).await;
@@ -325,7 +325,7 @@ fn unknown_metadata_state_deletes_nothing() {
         }
         assert_eq!(cluster.stored_copies(), initial_copies);
         set_mark(
-            foreign_mark,
+            unknown_mark,
             StateMark {
                 mark: 2,
                 adopts_all: true,
@@ -356,7 +356,7 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         cluster.server.shutdown().await;
         let new_metadata;
         (cluster.server, new_metadata) =
-            start_metadata(&cluster.dir.path().join("anew"), listen_address).await;
+            start_metadata(&cluster.dir.path().join("new-meta"), listen_address).await;
         assert_eq!(find_unknown_disk().await, Some(DiskId(5)));
         for (adopts_all, expected) in [(false, Some(DiskId(5))), (true, None)] {
             let old_mark = (adopts_all).then_some(1);

@@ -1,5 +1,5 @@
-//! Repair restores every shard to its home: the disk to which the shard's placement group slot is
-//! assigned.
+//! Repair restores every shard to its home: the disk assigned to the shard's slot in its placement
+//! group.
 
 use super::*;
 use std::path::Path;
@@ -359,7 +359,7 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
 /// A stripe loses both a data shard and a parity shard that was stored with wrong contents. The
 /// parity shard cannot be rebuilt, but must not block the repair of the data shard.
 #[test]
-fn shard_is_rebuilt_alongside_unrepairable_one() {
+fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
@@ -396,7 +396,7 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
         }
         assert!(
             store.verify_async(keys[1]).await.is_err(),
-            "wrong bytes were stored"
+            "repair stored a parity shard although it cannot match its digest"
         );
         drop(repair);
         cluster.shut_down().await;

@@ -44,7 +44,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// machine.
 const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
-const ROOT: &str = "root";
+const ROOT_ACCESS_KEY: &str = "root";
 
 const CAPACITY_BYTES: u64 = 64 << 20;
 
@@ -59,7 +59,7 @@ async fn start_metadata(dir: &Path, listen_address: SocketAddr) -> (MetadataServ
         node_out_after: None,
         bootstrap: true,
         root_user: Some(User {
-            access_key: ROOT.to_owned(),
+            access_key: ROOT_ACCESS_KEY.to_owned(),
             secret_key: "secret".to_owned(),
             display_name: "root".to_owned(),
             enabled: true,
@@ -125,7 +125,7 @@ impl Cluster {
         let name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {
             name,
-            owner: ROOT.to_owned(),
+            owner: ROOT_ACCESS_KEY.to_owned(),
             created_ms: 1,
         };
         let ClusterSuccess::Bucket(bucket) = metadata
@@ -263,7 +263,8 @@ impl Cluster {
             .await;
     }
 
-    /// Stops or resumes the nodes' heartbeats, and waits until the map reflects it.
+    /// Stops or resumes the nodes' heartbeats, and waits until the map shows the nodes as down or
+    /// up.
     async fn set_heartbeats(&self, nodes: [u32; 2], is_alive: bool) {
         for node in nodes {
             let mut live_nodes = self.live_nodes.lock().unwrap();
@@ -309,7 +310,7 @@ impl Cluster {
         let map = self.metadata.refresh_map().await.unwrap();
         let object_key = ObjectKey::new(&format!("object-{number}")).unwrap();
         let meta_group = self.metadata.group_of(self.bucket.id, &object_key);
-        let mut ticket = self.lease.allocate_stripe(meta_group);
+        let mut stripe_ticket = self.lease.allocate_stripe(meta_group);
         let group = tenfour_types::PlacementGroupId((number % map.groups.len() as u64) as u32);
         let data: Vec<Vec<u8>> = (0..DATA_SHARDS as u64)
             .map(|shard| payload(number * 100 + shard, shard_bytes))
@@ -328,7 +329,7 @@ impl Cluster {
         let mut shards: Vec<Vec<u8>> = data.into_iter().chain(parity).collect();
         modify_shards(&mut shards);
         let mut row = StripeRow {
-            id: ticket.id(),
+            id: stripe_ticket.id(),
             group,
             epoch: map.epoch,
             data_bytes: (shard_bytes * DATA_SHARDS) as u32,
@@ -388,7 +389,7 @@ impl Cluster {
             manifest,
             stripes: vec![row],
         };
-        ticket.mark_commit_sent();
+        stripe_ticket.mark_commit_sent();
         let envelope = Envelope {
             id: command_id,
             config: self.metadata.config().version,
@@ -400,7 +401,7 @@ impl Cluster {
             .unwrap()
             .unwrap();
         command.mark_decided();
-        ticket.mark_committed();
+        stripe_ticket.mark_committed();
     }
 
     async fn store_shard(

@@ -66,7 +66,7 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
 /// shards. Returns the number of damaged shards per node.
 async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let records_on_node = |node: u32| read_records(&cluster.disk_dir(node));
-    let mut damaged_per_node = BTreeMap::new();
+    let mut damaged_count_by_node = BTreeMap::new();
 
     let corrupt_records: Vec<RecordOnDisk> = records_on_node(1).into_iter().step_by(3).collect();
     for (record_index, record) in corrupt_records.iter().enumerate() {
@@ -74,7 +74,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
         let byte = std::fs::read(&record.file).unwrap()[record.file_offset as usize + offset];
         record.write(offset, &[byte ^ (1 << (record_index % 8))]);
     }
-    damaged_per_node.insert(1, corrupt_records.len() as u64);
+    damaged_count_by_node.insert(1, corrupt_records.len() as u64);
 
     // Node 2: simulate a misdirected write, and a lost write that leaves the old sector contents.
     let node_records = records_on_node(2);
@@ -88,7 +88,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
         .find(|record| record.bytes > 8192)
         .unwrap();
     large_record.write(large_record.bytes - 8192, &[0; 4096]);
-    damaged_per_node.insert(2, 2);
+    damaged_count_by_node.insert(2, 2);
 
     // Node 3: simulate a torn write, and delete a shard that its stripe row still references.
     let node_records = records_on_node(3);
@@ -112,7 +112,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
         .delete_async(vec![lost_key])
         .await
         .unwrap();
-    damaged_per_node.insert(3, 2);
+    damaged_count_by_node.insert(3, 2);
 
     let node_records = records_on_node(4);
     File::options()
@@ -121,8 +121,8 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
         .unwrap()
         .set_len(FIRST_RECORD_OFFSET.into())
         .unwrap();
-    damaged_per_node.insert(4, node_records.len() as u64);
-    damaged_per_node
+    damaged_count_by_node.insert(4, node_records.len() as u64);
+    damaged_count_by_node
 }
 
 #[test]
@@ -132,10 +132,10 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
-        let damaged_per_node = damage_shards(&cluster).await;
+        let damaged_count_by_node = damage_shards(&cluster).await;
         assert!(
-            damaged_per_node[&1] >= 6 && damaged_per_node[&4] == 20,
-            "{damaged_per_node:?}"
+            damaged_count_by_node[&1] >= 6 && damaged_count_by_node[&4] == 20,
+            "{damaged_count_by_node:?}"
         );
         let start_tasks = |running_node: &RunningNode| {
             let metadata = &cluster.metadata;
@@ -151,19 +151,20 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
             .collect();
         tasks.values().for_each(|(_, scrub)| scrub.request_cycle(1));
         let started_at = Instant::now();
-        let expected_rebuilds = |node: &u32| damaged_per_node.get(node).copied().unwrap_or(0);
+        let expected_rebuild_count =
+            |node: &u32| damaged_count_by_node.get(node).copied().unwrap_or(0);
         while !tasks.iter().all(|(node, (repair, scrub))| {
             let progress = scrub.progress();
             // The counter is updated shortly after the shard is stored.
             progress.completed_request == 1
                 && progress.pending_rebuilds == 0
-                && repair.progress().shards_rebuilt >= expected_rebuilds(node)
+                && repair.progress().shards_rebuilt >= expected_rebuild_count(node)
         }) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub)) in &tasks {
-            let (progress, expected_count) = (scrub.progress(), expected_rebuilds(node));
+            let (progress, expected_count) = (scrub.progress(), expected_rebuild_count(node));
             assert_eq!(
                 progress.damaged + progress.missing,
                 expected_count,
