@@ -17,7 +17,8 @@ use tenfour_types::{NodeId, Scaled};
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// The same through a gateway, which needs a moment to report that its own check timed out.
+/// Timeout for a check that runs through a gateway. It exceeds `CHECK_TIMEOUT`, so that the gateway
+/// can report that its own check timed out.
 pub const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_millis(9_700);
 
 /// Number of further failures that the cluster must tolerate.
@@ -41,7 +42,7 @@ pub async fn run(session: &Session, required: RequiredTolerance) -> Result<()> {
     outcome.map(drop).map_err(|_| CheckFailed.into())
 }
 
-/// Returns the line and the JSON for a check's summary or failure.
+/// Formats a check's outcome as an output line and as JSON.
 pub fn describe(outcome: &Result<String>) -> (String, Value) {
     let (label, text) = match outcome {
         Ok(summary) => ("OK", summary.clone()),
@@ -194,7 +195,7 @@ mod tests {
     use tenfour_types::{DiskId, LeaseId, MetaGroupId};
 
     /// Assigns disks to nodes round-robin; the first `down_count` nodes are down.
-    fn build_status(node_count: u32, disk_count: u32, down_count: u32) -> ClusterStatus {
+    fn build_cluster_status(node_count: u32, disk_count: u32, down_count: u32) -> ClusterStatus {
         let mut map = ClusterMap::default();
         for id in 1..=disk_count {
             let node = NodeId((id - 1) % node_count + 1);
@@ -279,22 +280,25 @@ mod tests {
 
     #[test]
     fn tolerance_is_compared_with_the_requirement() {
-        let with_nodes_down = |down_count| health(build_status(14, 14, down_count));
+        let health_with_nodes_down = |down_count| health(build_cluster_status(14, 14, down_count));
         assert_eq!(
-            check_result(&with_nodes_down(0), 4, None).unwrap(),
+            check_result(&health_with_nodes_down(0), 4, None).unwrap(),
             "can tolerate 4 more node failures and 1 metadata replica failures"
         );
         assert!(
-            check_result(&with_nodes_down(2), 2, None)
+            check_result(&health_with_nodes_down(2), 2, None)
                 .unwrap()
                 .ends_with("replica failures; down: n1, n2")
         );
         assert_eq!(
-            failure_message(&with_nodes_down(2), 3),
+            failure_message(&health_with_nodes_down(2), 3),
             "the cluster can tolerate only 2 more node failures, but 3 are required; down: n1, n2"
         );
-        assert!(failure_message(&with_nodes_down(5), 0).starts_with("some objects cannot be read"));
-        let mut health_with_pending_repair = with_nodes_down(0);
+        assert!(
+            failure_message(&health_with_nodes_down(5), 0)
+                .starts_with("some objects cannot be read")
+        );
+        let mut health_with_pending_repair = health_with_nodes_down(0);
         health_with_pending_repair.status.repair.insert(
             NodeId(1),
             RepairProgress {
@@ -313,7 +317,7 @@ mod tests {
     #[test]
     fn single_host_is_checked_by_its_disks() {
         let single_host_health = Health::new(
-            build_status(1, 4, 0),
+            build_cluster_status(1, 4, 0),
             BTreeSet::new(),
             metadata_status(1, 1),
         );
@@ -331,7 +335,7 @@ mod tests {
                 && check_result(&single_host_health, 1, None).is_err()
         );
         let single_replica_health = Health::new(
-            build_status(4, 4, 0),
+            build_cluster_status(4, 4, 0),
             BTreeSet::new(),
             metadata_status(1, 1),
         );
@@ -353,7 +357,7 @@ mod tests {
         };
         let health_with_failed_disk = health(ClusterStatus {
             disks: [(NodeId(3), vec![disk])].into(),
-            ..build_status(14, 14, 0)
+            ..build_cluster_status(14, 14, 0)
         });
         assert_eq!(
             failure_message(&health_with_failed_disk, 4),
@@ -361,7 +365,7 @@ mod tests {
              service: t3 of n3"
         );
         let health_with_silent_nodes = Health::new(
-            build_status(14, 14, 1),
+            build_cluster_status(14, 14, 1),
             [NodeId(2), NodeId(3)].into(),
             metadata_status(3, 3),
         );
@@ -383,32 +387,32 @@ mod tests {
         let disks = [(NodeId(1), (1..=4).map(disk_status).collect())].into();
         let health_with_full_disk = health(ClusterStatus {
             disks,
-            ..build_status(1, 4, 0)
+            ..build_cluster_status(1, 4, 0)
         });
         assert_eq!(
             failure_message(&health_with_full_disk, 0),
             "disks are full, and PUTs are rejected"
         );
-        let mut with_silent_gateway = health(build_status(14, 14, 0));
+        let mut health_with_silent_gateway = health(build_cluster_status(14, 14, 0));
 
-        with_silent_gateway
+        health_with_silent_gateway
             .status
             .holders_silent_ms
             .insert(LeaseId(1), 3_600_000);
         assert_eq!(
-            failure_message(&with_silent_gateway, 0),
+            failure_message(&health_with_silent_gateway, 0),
             "no gateway is responding"
         );
-        with_silent_gateway.status.leases.clear();
+        health_with_silent_gateway.status.leases.clear();
         assert_eq!(
-            failure_message(&with_silent_gateway, 0),
+            failure_message(&health_with_silent_gateway, 0),
             "no gateway is running"
         );
     }
 
     #[test]
     fn check_considers_misplaced_stripes_and_metadata_replicas() {
-        let healthy_cluster = || health(build_status(14, 14, 0));
+        let healthy_cluster = || health(build_cluster_status(14, 14, 0));
         let with_stripes = |nodes, unreadable_stripes, is_complete| {
             let worst_tolerance = Some(Tolerance {
                 nodes,

@@ -65,10 +65,11 @@ pub fn write_record(
     (header, payload_offset + payload_bytes)
 }
 
-pub fn record(number: u64, bytes: usize) -> (VerifiedRecord<AlignedBuffer>, ShardKey) {
-    let mut memory = AlignedBuffer::zeroed(record_bytes(bytes));
+/// Builds a verified record for test shard `number`, and returns it with its key.
+pub fn record(number: u64, shard_bytes: usize) -> (VerifiedRecord<AlignedBuffer>, ShardKey) {
+    let mut memory = AlignedBuffer::zeroed(record_bytes(shard_bytes));
     memory.fill(0xee);
-    let (header, length) = write_record(&mut memory, number, bytes, DISK_ID);
+    let (header, length) = write_record(&mut memory, number, shard_bytes, DISK_ID);
     let key = ShardKey::from(&header);
     match VerifiedRecord::verify(memory, length) {
         Ok(record) => (record, key),
@@ -76,8 +77,9 @@ pub fn record(number: u64, bytes: usize) -> (VerifiedRecord<AlignedBuffer>, Shar
     }
 }
 
-pub fn key(number: u64, bytes: usize) -> ShardKey {
-    ShardKey::from(&header_for(number, &payload(number, bytes), DISK_ID))
+/// Returns the key of test shard `number`.
+pub fn key(number: u64, shard_bytes: usize) -> ShardKey {
+    ShardKey::from(&header_for(number, &payload(number, shard_bytes), DISK_ID))
 }
 
 pub fn settings(segment_bytes: u32, segment_count: u64) -> DiskSettings {
@@ -126,10 +128,10 @@ pub fn wait<T>(receiver: &Receiver<T>) -> T {
 pub fn start_store(
     disk_store: &TestStore,
     number: u64,
-    bytes: usize,
+    shard_bytes: usize,
 ) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
-    let (record, _) = record(number, bytes);
+    let (record, _) = record(number, shard_bytes);
     disk_store.store(
         record,
         Box::new(move |outcome| {
@@ -139,8 +141,9 @@ pub fn start_store(
     receiver
 }
 
-pub fn store(disk_store: &TestStore, number: u64, bytes: usize) -> Result<(), ShardError> {
-    wait(&start_store(disk_store, number, bytes))
+/// Stores test shard `number`, and waits for the result.
+pub fn store(disk_store: &TestStore, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
+    wait(&start_store(disk_store, number, shard_bytes))
 }
 
 pub fn fetch_range(
@@ -167,27 +170,27 @@ pub fn fetch_range(
 }
 
 /// Fetches a whole shard and checks its contents.
-pub fn fetch(disk_store: &TestStore, number: u64, bytes: usize) -> Result<(), ShardError> {
-    let data = fetch_range(disk_store, key(number, bytes), 0, bytes as u32)?;
+pub fn fetch(disk_store: &TestStore, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
+    let data = fetch_range(disk_store, key(number, shard_bytes), 0, shard_bytes as u32)?;
     assert!(
-        data == payload(number, bytes),
+        data == payload(number, shard_bytes),
         "shard {number} has the wrong contents"
     );
     Ok(())
 }
 
-pub fn verify(disk_store: &TestStore, number: u64, bytes: usize) -> Result<(), ShardError> {
-    wait(&start_verify(disk_store, number, bytes))
+pub fn verify(disk_store: &TestStore, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
+    wait(&start_verify(disk_store, number, shard_bytes))
 }
 
 pub fn start_verify(
     disk_store: &TestStore,
     number: u64,
-    bytes: usize,
+    shard_bytes: usize,
 ) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
     disk_store.verify(
-        key(number, bytes),
+        key(number, shard_bytes),
         Box::new(move |result| {
             let _ = sender.send(result);
         }),
@@ -253,8 +256,8 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
     wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
-/// Waits until the disk has been idle for `idle_period`. Pass a long period if a storage thread
-/// that is merely descheduled must not be mistaken for an idle one.
+/// Waits until the disk has been idle for `idle_period`. With a short period, a descheduled storage
+/// thread can be mistaken for an idle one.
 pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
     let mut io_counts = disk.write_and_flush_counts();
     loop {
@@ -278,8 +281,8 @@ pub fn remove_dir(dir: &Path) {
     }
 }
 
-/// Runs an ignored test in its own process, isolating its process-wide changes. Returns its
-/// standard output.
+/// Runs an `#[ignore]` test in a subprocess, so that it can change process-wide state such as
+/// resource limits. Returns the test's standard output.
 pub fn run_in_subprocess(test_name: &str, env_vars: &[(&str, &str)]) -> String {
     // Ignore SIGXFSZ, so that exceeding the file size limit returns an error.
     let mut shell = std::process::Command::new("sh");

@@ -104,23 +104,24 @@ pub(crate) async fn create_bucket(
 }
 
 async fn remove(name: BucketName, session: &Session) -> Result<()> {
-    let removal = session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
-        let config = gateway.metadata().refresh_config().await?;
-        let User {
-            access_key,
-            secret_key,
-            ..
-        } = root_user(&config).context("the cluster has no root user")?;
-        let access_request =
-            Requester::new(access_key, secret_key).access_request(name.clone(), None);
-        let remove_result = buckets::remove(
-            gateway,
-            &access_request.for_actions(&["s3:DeleteBucket"], None),
-        )
-        .await;
-        remove_result.map_err(|error| rejection_to_error(error.into()))
-    });
-    removal
+    let remove_future =
+        session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
+            let config = gateway.metadata().refresh_config().await?;
+            let User {
+                access_key,
+                secret_key,
+                ..
+            } = root_user(&config).context("the cluster has no root user")?;
+            let access_request =
+                Requester::new(access_key, secret_key).access_request(name.clone(), None);
+            let remove_result = buckets::remove(
+                gateway,
+                &access_request.for_actions(&["s3:DeleteBucket"], None),
+            )
+            .await;
+            remove_result.map_err(|error| rejection_to_error(error.into()))
+        });
+    remove_future
         .await
         .with_context(|| format!("failed to remove the bucket {name}"))
 }

@@ -23,7 +23,8 @@ pub async fn run(session: &Session) -> Result<()> {
     {
         let effect = if *is_deny { "Deny" } else { "Allow" };
         rows.push(json!({ "policy": policy, "statement": statement, "effect": effect, "problem": problem }));
-        // Policies are user input, so they must not be able to add lines.
+        // Policies are user input. Replace control characters, so that a policy cannot inject lines
+        // into the output.
         let line = format!("{policy}, {statement} ({effect}): {problem}");
         session.print(line.replace(char::is_control, "\u{fffd}"));
     }

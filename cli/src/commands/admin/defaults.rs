@@ -83,7 +83,7 @@ pub(super) async fn run(session: &Session, arguments: DefaultsArguments) -> Resu
 
 fn print_defaults(session: &Session, defaults: BucketDefaults) {
     session.set_result(json!({ "object_ownership": defaults.object_ownership.name(), "public_access_block": defaults.public_access_block }));
-    let block_state = if defaults.public_access_block {
+    let public_access_block_text = if defaults.public_access_block {
         "on"
     } else {
         "off"
@@ -93,7 +93,7 @@ fn print_defaults(session: &Session, defaults: BucketDefaults) {
         &["new buckets", ""],
         &[
             make_row("object ownership", defaults.object_ownership.name()),
-            make_row("public access block", block_state),
+            make_row("public access block", public_access_block_text),
         ],
     );
 }

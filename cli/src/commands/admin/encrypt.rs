@@ -65,7 +65,7 @@ pub async fn run(session: &Session, arguments: EncryptArguments) -> Result<()> {
     }));
     match progress.failed_versions {
         0 => Ok(()),
-        failed => bail!("{failed} objects could not be encrypted"),
+        failed_count => bail!("{failed_count} objects could not be encrypted"),
     }
 }
 
@@ -106,13 +106,13 @@ async fn encrypt_objects(
 fn format_summary(progress: &EncryptionProgress) -> String {
     let EncryptionProgress {
         encrypted_versions: encrypted_count,
-        encrypted_bytes: bytes,
+        encrypted_bytes,
         skipped_versions: skipped_count,
         ..
     } = progress;
     format!(
         "{encrypted_count} objects encrypted ({}), {skipped_count} were already encrypted",
-        ByteSize(*bytes)
+        ByteSize(*encrypted_bytes)
     )
 }
 

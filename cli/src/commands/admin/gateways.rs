@@ -54,7 +54,7 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
         };
         session.set_result(leases(&status).map(lease_json).collect());
         let format_row = |lease: GatewayLease<'_>| {
-            let last_heard =
+            let last_heartbeat_text =
                 lease
                     .since_last_heartbeat
                     .map_or("-".to_owned(), |since_last_heartbeat| {
@@ -62,7 +62,7 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
                     });
             vec![
                 lease.name.to_owned(),
-                last_heard,
+                last_heartbeat_text,
                 state_label(&lease).to_owned(),
             ]
         };

@@ -15,8 +15,8 @@ pub enum DiskCommand {
     List,
 }
 
-/// Returns the nodes and the disks, each as the objects of `--json`.
-async fn fetch(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
+/// Returns the nodes and the disks, as the JSON objects that `--json` prints.
+async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
     let metadata = session.metadata().await?;
     let overview = Overview::collect(&metadata, ScanDepth::Quick).await?;
     let host_names = HostNames::load(session, &*metadata.refresh_config().await?);
@@ -47,7 +47,7 @@ async fn fetch(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
                 "capacity_bytes": disk["capacity_bytes"], "shards": disk["shards"], "directory": disk["folder"], "problem": disk["why"],
             })
         };
-        // Nodes no longer report a lost disk once it was replaced.
+        // Omit lost disks that have been replaced. Their nodes no longer report their health.
         let is_current = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
         let node_disks: Vec<Value> = node_disks
             .iter()
@@ -55,7 +55,7 @@ async fn fetch(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
             .map(disk_json)
             .collect();
         // The sizes are unknown, not zero, if the node has reported none.
-        let sum = |field: &str| {
+        let sum_disk_field = |field: &str| {
             node_disks
                 .iter()
                 .filter_map(|disk| disk[field].as_u64())
@@ -63,7 +63,7 @@ async fn fetch(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
         };
         nodes.push(json!({
             "id": id.0, "host": host, "rack": node.rack, "state": state, "disks": node_disks.len(),
-            "used_bytes": sum("used_bytes"), "capacity_bytes": sum("capacity_bytes"),
+            "used_bytes": sum_disk_field("used_bytes"), "capacity_bytes": sum_disk_field("capacity_bytes"),
             "shards_to_rebuild": status["shards_left"], "endpoints": node.endpoints,
         }));
         disks.extend(node_disks);
@@ -71,8 +71,9 @@ async fn fetch(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
     Ok((nodes, disks))
 }
 
-/// Shows objects as a table, given each column's title and field.
-fn show(session: &Session, objects: Vec<Value>, columns: &[(&str, &str)]) {
+/// Prints JSON objects as a table, and sets them as the `--json` result. `columns` holds each
+/// column's title and JSON field name.
+fn print_table(session: &Session, objects: Vec<Value>, columns: &[(&str, &str)]) {
     let format_cell = |object: &Value, field: &str| match &object[field] {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -101,7 +102,7 @@ pub(super) async fn list_nodes(session: &Session) -> Result<()> {
         ("capacity", "capacity_bytes"),
         ("shards to rebuild", "shards_to_rebuild"),
     ];
-    show(session, fetch(session).await?.0, &columns);
+    print_table(session, fetch_nodes_and_disks(session).await?.0, &columns);
     Ok(())
 }
 
@@ -117,36 +118,37 @@ pub(super) async fn list_disks(session: &Session) -> Result<()> {
         ("directory", "directory"),
         ("problem", "problem"),
     ];
-    let disks = fetch(session).await?.1;
-    // Nodes report the directory only of a disk that is out of service.
+    let disks = fetch_nodes_and_disks(session).await?.1;
+    // Nodes report a directory and a problem only for disks that are out of service. If there are
+    // none, omit those two columns.
     let has_problems = disks.iter().any(|disk| !disk["problem"].is_null());
     let column_count = if has_problems {
         columns.len()
     } else {
         columns.len() - 2
     };
-    show(session, disks, &columns[..column_count]);
+    print_table(session, disks, &columns[..column_count]);
     Ok(())
 }
 
 pub(super) async fn list_replicas(session: &Session) -> Result<()> {
     let status = session.metadata().await?.status().await?;
-    let group_zero = status.group(MetaGroupId(0));
+    let group_zero_status = status.group(MetaGroupId(0));
     let mut members: Vec<(u64, &str)> = Vec::new();
     members.extend(
-        group_zero
+        group_zero_status
             .iter()
             .flat_map(|group| &group.voters)
             .map(|id| (*id, "voter")),
     );
     members.extend(
-        group_zero
+        group_zero_status
             .iter()
             .flat_map(|group| &group.learners)
             .map(|id| (*id, "learner")),
     );
     members.sort_unstable();
-    let silent_count = members
+    let unresponsive_count = members
         .iter()
         .filter(|(id, _)| {
             status
@@ -160,12 +162,13 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
             .replicas
             .iter()
             .find(|(_, replica)| replica.replica == id);
-        // A silent replica's address is certain only if there is one of each.
-        let silent_address = status
+        // An unreachable address can be attributed to a replica only if exactly one member and
+        // exactly one address did not respond.
+        let unreachable_address = status
             .unreachable
             .first()
-            .filter(|_| (silent_count, status.unreachable.len()) == (1, 1));
-        let address = response.map(|(address, _)| address).or(silent_address);
+            .filter(|_| (unresponsive_count, status.unreachable.len()) == (1, 1));
+        let address = response.map(|(address, _)| address).or(unreachable_address);
         json!({
             "id": id, "address": address.map(ToString::to_string), "role": role,
             "state": if response.is_some() { "up" } else { "DOWN" },
@@ -181,7 +184,7 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
         ("groups", "groups"),
         ("leads", "leads"),
     ];
-    show(
+    print_table(
         session,
         members.into_iter().map(replica_json).collect(),
         &columns,

@@ -1,4 +1,4 @@
-//! `tenfour admin kms usage`: lists all object versions, and counts them by encryption key.
+//! `tenfour admin kms usage`: scans all object versions, and counts them by encryption key.
 //! Unencrypted objects are counted too.
 
 use crate::commands::session::{Session, outln};
@@ -84,14 +84,14 @@ async fn count_bucket_usage(
     bucket: &Bucket,
     session: &Session,
 ) -> Result<UsageByKey> {
-    let (mut usage_by_key, mut marker) = (UsageByKey::new(), None);
+    let (mut usage_by_key, mut list_marker) = (UsageByKey::new(), None);
     let mut version_count = 0;
     loop {
         let request = VersionsRequest {
             bucket: bucket.id,
             prefix: String::new(),
             delimiter: None,
-            after: marker.take(),
+            after: list_marker.take(),
             limit: LIST_KEYS_MAX as u32,
             with_tags: false,
         };
@@ -103,9 +103,9 @@ async fn count_bucket_usage(
                 continue;
             };
             add_version(&mut usage_by_key, &bucket.name, &entry);
-            marker = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
+            list_marker = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
         }
-        if !page.is_truncated || marker.is_none() {
+        if !page.is_truncated || list_marker.is_none() {
             return Ok(usage_by_key);
         }
     }

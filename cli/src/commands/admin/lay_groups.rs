@@ -23,8 +23,8 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates `requested_count` placement groups, or the recommended number for the registered disks.
-/// With a shared `cluster.toml`, it is not an error if the groups already exist.
-pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
+/// With a shared `cluster.toml`, the command also succeeds if the groups already exist.
+pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> {
     let configured_nodes = session
         .config_path()
         .map(expected_nodes)
@@ -61,7 +61,7 @@ pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
         }
         sleep(POLL_INTERVAL.scaled()).await;
     }
-    let count = match count {
+    let count = match requested_count {
         Some(group_count) => group_count,
         None => {
             let feature_level = metadata.refresh_level().await?.level;
@@ -82,7 +82,8 @@ pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
             );
         }
         // With a shared `cluster.toml`, deployment jobs may rerun this command, so existing groups
-        // are not an error. Without that file they remain an error, which existing scripts rely on.
+        // are not an error. Without that file the command still fails, because existing scripts
+        // rely on that.
         Err(ClusterRejection::PlacementGroupsExist) if !configured_nodes.is_empty() => {
             outln!(session, "placement groups already exist: {group_count}");
         }
@@ -91,11 +92,11 @@ pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
     session.set_result(json!({ "groups": group_count, "disks": disk_count, "nodes": node_count }));
     // The groups exist by now, so a failed status query must not fail the command.
     let status = metadata.status().await.ok();
-    let min_voters =
+    let min_voter_count =
         status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
     sizing::warnings(
         map.planned_tolerance(map.shape()).unwrap_or_default(),
-        min_voters,
+        min_voter_count,
     )
     .iter()
     .for_each(|warning| session.notice(warning.as_str()));

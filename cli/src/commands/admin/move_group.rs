@@ -61,7 +61,7 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         .await?;
     }
     let status = metadata.status().await?;
-    let (Some(group), Some(source_replica), Some(to)) =
+    let (Some(group), Some(source_replica), Some(destination_replica)) =
         (arguments.group, arguments.from, arguments.to)
     else {
         print_groups(
@@ -72,30 +72,30 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         return Ok(());
     };
     let group = MetaGroupId(group);
-    check_move(&status, group, source_replica, to)?;
+    validate_move(&status, group, source_replica, destination_replica)?;
     commit_cluster_command(
         &metadata,
         ClusterCommand::MoveGroup {
             group,
             from: source_replica,
-            to,
+            to: destination_replica,
         },
     )
     .await?;
     outln!(
         session,
-        "moving metadata group {} from replica {source_replica} to replica {to}",
+        "moving metadata group {} from replica {source_replica} to replica {destination_replica}",
         group.0
     );
     if arguments.wait {
-        wait_for_move(session, &metadata, group, to).await
+        wait_for_move(session, &metadata, group, destination_replica).await
     } else {
         Ok(())
     }
 }
 
 /// Rejects a move that could never finish.
-fn check_move(
+fn validate_move(
     status: &MetadataStatus,
     group: MetaGroupId,
     source_replica: u64,
@@ -215,7 +215,7 @@ async fn wait_for_move(
     }
 }
 
-/// Fails if a finished move did not move the group.
+/// Fails if the move ended without placing the group on `destination_replica`.
 fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u64) -> Result<()> {
     if !locations.may_host(group, destination_replica) {
         bail!(
@@ -229,24 +229,28 @@ fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u
 
 /// Moves each group that `source_replica` hosts to the replica that hosts the fewest groups. A
 /// group is not moved if all other replicas already host it.
-pub(super) async fn evacuate(session: &Session, metadata: &Metadata, replica: u64) -> Result<()> {
+pub(super) async fn evacuate(
+    session: &Session,
+    metadata: &Metadata,
+    source_replica: u64,
+) -> Result<()> {
     loop {
         let status = metadata.status().await?;
-        let Some((group, destination_replica)) = next_move(&status, replica) else {
+        let Some((group, destination_replica)) = next_move(&status, source_replica) else {
             return Ok(());
         };
         commit_cluster_command(
             metadata,
             ClusterCommand::MoveGroup {
                 group,
-                from: replica,
+                from: source_replica,
                 to: destination_replica,
             },
         )
         .await?;
         outln!(
             session,
-            "moving metadata group {} from replica {replica} to replica {destination_replica}",
+            "moving metadata group {} from replica {source_replica} to replica {destination_replica}",
             group.0
         );
         wait_for_move(session, metadata, group, destination_replica).await?;
@@ -368,7 +372,7 @@ mod tests {
     fn impossible_moves_are_rejected() {
         let status = status_with_voters(&[&[1, 2, 3], &[1, 2, 3]]);
         let error_for = |group, source_replica, destination_replica| {
-            check_move(
+            validate_move(
                 &status,
                 MetaGroupId(group),
                 source_replica,
@@ -377,7 +381,7 @@ mod tests {
             .unwrap_err()
             .to_string()
         };
-        assert!(check_move(&status, MetaGroupId(1), 1, 4).is_ok());
+        assert!(validate_move(&status, MetaGroupId(1), 1, 4).is_ok());
         assert!(error_for(0, 1, 4).contains("on every replica"));
         assert!(error_for(7, 1, 4).contains("no metadata group 7"));
         assert!(error_for(1, 5, 4).contains("its replicas are 1, 2, 3"));

@@ -241,8 +241,8 @@ fn find_bucket<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> 
 const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
      minutes";
 
-/// Returns the usage of all buckets, or only of `bucket`. Waits for a new cluster to finish its
-/// initial count.
+/// Returns the usage of all buckets, or only of `bucket`. In a new cluster, first waits until the
+/// metadata groups have finished their initial usage count.
 async fn fetch_usage(
     metadata: &Metadata,
     config: &Arc<Config>,
@@ -258,7 +258,7 @@ async fn fetch_usage(
     }
 }
 
-fn format_usage(usage: String, limit: Option<String>) -> String {
+fn format_usage_with_limit(usage: String, limit: Option<String>) -> String {
     format!("{usage} of {}", limit.unwrap_or_else(|| "any".to_owned()))
 }
 
@@ -271,8 +271,8 @@ fn quota_row(name: String, usage: Usage, quota: Quota) -> Vec<String> {
     let format_count = |number: u64| number.to_string();
     vec![
         name,
-        format_usage(format_size(usage.bytes), quota.bytes.map(format_size)),
-        format_usage(format_count(usage.objects), quota.objects.map(format_count)),
+        format_usage_with_limit(format_size(usage.bytes), quota.bytes.map(format_size)),
+        format_usage_with_limit(format_count(usage.objects), quota.objects.map(format_count)),
     ]
 }
 
@@ -290,18 +290,22 @@ async fn print_quotas(
     let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
         subject.is_none_or(|subject| subject.bucket.as_ref() == bucket && owner.as_deref() == user)
     };
-    let (mut rows, mut results) = (Vec::new(), Vec::new());
+    let (mut rows, mut json_rows) = (Vec::new(), Vec::new());
     for BucketUsageReport {
         bucket,
-        usage: used,
+        usage: bucket_usage,
         quota,
     } in reports.iter().filter(|report| !report.quota.is_unlimited())
     {
         if is_selected(Some(&bucket.name), None) {
-            results.push(usage_json(("bucket", bucket.name.as_str()), *used, *quota));
+            json_rows.push(usage_json(
+                ("bucket", bucket.name.as_str()),
+                *bucket_usage,
+                *quota,
+            ));
             rows.push(
                 [
-                    quota_row(format!("bucket {}", bucket.name), *used, *quota),
+                    quota_row(format!("bucket {}", bucket.name), *bucket_usage, *quota),
                     vec!["-".to_owned()],
                 ]
                 .concat(),
@@ -329,8 +333,8 @@ async fn print_quotas(
         let mut result = usage_json(("user", user_name), owner_usage, quota);
         (result["owner"], result["buckets"]) = (json!(quota_owner), json!(owned_buckets.len()));
         result["quota_buckets"] = json!(quota.buckets);
-        results.push(result);
-        let bucket_count_cell = format_usage(
+        json_rows.push(result);
+        let bucket_count_cell = format_usage_with_limit(
             owned_buckets.len().to_string(),
             quota.buckets.map(|limit| limit.to_string()),
         );
@@ -342,7 +346,7 @@ async fn print_quotas(
             .concat(),
         );
     }
-    session.set_result(Value::Array(results));
+    session.set_result(Value::Array(json_rows));
     if rows.is_empty() {
         outln!(session, "no quotas are set");
     } else {

@@ -1,8 +1,9 @@
 //! `tenfour admin replica`: adds, replaces and removes metadata replicas.
 //!
 //! A new replica catches up as a learner before it votes. In a replacement, a single membership
-//! change promotes the new replica and removes the old one. The fault tolerance is therefore always
-//! that of either the old or the new membership. Every command can be rerun after an interruption.
+//! change promotes the new replica and removes the old one. At every moment, fault tolerance
+//! therefore equals that of either the old or the new membership. Every command can be rerun after
+//! an interruption.
 
 use super::move_group;
 use crate::commands::session::{Session, outln};
@@ -67,7 +68,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             outln!(
                 session,
                 "replica {new_replica} was added, and can host groups moved to it: see `tenfour admin \
-                 move-group`\n{CONFIGURATION_NOTE}"
+                 move-group`\n{ADDRESS_UPDATE_NOTE}"
             );
         }
         ReplicaCommand::Add { address, .. } => {
@@ -79,7 +80,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             change_voters(&metadata, Some(new_replica), None).await?;
             outln!(
                 session,
-                "replica {new_replica} is now a voter\n{CONFIGURATION_NOTE}"
+                "replica {new_replica} is now a voter\n{ADDRESS_UPDATE_NOTE}"
             );
         }
         ReplicaCommand::Replace {
@@ -118,7 +119,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             outln!(
                 session,
                 "replica {new_replica} has replaced {old_replica} as a voter; the old replica can be stopped in a \
-                 minute\n{CONFIGURATION_NOTE}"
+                 minute\n{ADDRESS_UPDATE_NOTE}"
             );
         }
         ReplicaCommand::Remove { replica, force, .. } => {
@@ -156,14 +157,14 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             outln!(
                 session,
                 "replica {replica} was removed, and can be stopped in a \
-                 minute\n{CONFIGURATION_NOTE}"
+                 minute\n{ADDRESS_UPDATE_NOTE}"
             );
         }
     }
     Ok(())
 }
 
-const CONFIGURATION_NOTE: &str = "all processes learn the new replica addresses within a minute, and save them next to their configuration \
+const ADDRESS_UPDATE_NOTE: &str = "all processes learn the new replica addresses within a minute, and save them next to their configuration \
      files; if a process cannot write there, update `metadata` in its configuration file before restarting it";
 
 /// Adds a replica as a learner, and waits for it to catch up.

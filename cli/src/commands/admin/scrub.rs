@@ -24,7 +24,7 @@ const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a scrub on all nodes. If `should_wait` is set, waits for the scrub and the resulting
 /// repairs to finish.
-pub async fn run(session: &Session, wait: bool) -> Result<()> {
+pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     let metadata = session.metadata().await?;
     let totals_before = sum(&cluster_status(&metadata).await?);
     let scrub_id = match metadata.cluster_command(ClusterCommand::Scrub).await? {
@@ -34,7 +34,7 @@ pub async fn run(session: &Session, wait: bool) -> Result<()> {
         }
         Err(error) => bail!("failed to start the scrub: {error}"),
     };
-    if !wait {
+    if !should_wait {
         outln!(
             session,
             "scrub started on all nodes; `tenfour status` shows the progress"
@@ -82,7 +82,7 @@ async fn wait_for_scrub(
 ) -> Result<ScrubProgress> {
     loop {
         let status = cluster_status(metadata).await?;
-        let is_done = |node: &NodeId| {
+        let has_finished_scrub = |node: &NodeId| {
             status
                 .scrub
                 .get(node)
@@ -95,7 +95,7 @@ async fn wait_for_scrub(
             .filter(|(_, node)| node.state == NodeState::Up)
             .map(|(id, _)| id);
         let (finished_nodes, pending_nodes): (Vec<NodeId>, Vec<NodeId>) =
-            up_nodes.copied().partition(is_done);
+            up_nodes.copied().partition(has_finished_scrub);
         let totals = sum(&status);
         if pending_nodes.is_empty() {
             return Ok(totals);

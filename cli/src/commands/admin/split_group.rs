@@ -107,13 +107,13 @@ fn print_groups(
     object_counts: &BTreeMap<MetaGroupId, u64>,
 ) {
     let config = metadata.config();
-    let count_slots =
+    let count_key_slots =
         |group: &MetaGroupId| config.slots.iter().filter(|slot| *slot == group).count();
-    let group_json = |group: &MetaGroupId| json!({ "group": group.0, "objects": object_counts.get(group), "key_slots": count_slots(group) });
+    let group_json = |group: &MetaGroupId| json!({ "group": group.0, "objects": object_counts.get(group), "key_slots": count_key_slots(group) });
     let groups: Vec<_> = metadata.index_groups().iter().map(group_json).collect();
     session.set_result(json!({ "groups": groups, "split_above": splits.objects_max, "split": splitting::as_json(splits) }));
     let format_row = |group: &MetaGroupId| {
-        let slot_count = count_slots(group);
+        let slot_count = count_key_slots(group);
         let object_count = object_counts
             .get(group)
             .map_or("being counted".to_owned(), u64::to_string);

@@ -1,5 +1,5 @@
-//! `tenfour admin stripes`: shows the shape of new stripes, or sets the number of node losses that
-//! a small cluster shortens them to survive.
+//! `tenfour admin stripes`: shows how many data shards new stripes have, or sets how many node
+//! losses they must survive. A small cluster meets that goal by using fewer data shards per stripe.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};

@@ -39,17 +39,18 @@ pub enum TokenCommand {
 }
 
 pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> {
-    let (section, metadata) = (session.cluster_section()?, session.metadata().await?);
+    let (cluster_config, metadata) = (session.cluster_section()?, session.metadata().await?);
     match command {
         TokenCommand::Create {
             lifetime, roles, ..
         } => {
-            // The cluster key bypasses every policy, so no policy can grant it.
+            // A token gives access to the cluster key, which bypasses every policy. No policy may
+            // therefore grant the right to create a token.
             if !session.caller().is_root {
                 bail!("only root, with its own keys, may create a join token");
             }
             let (token, current_time_ms) = (
-                JoinToken::new(&section.cluster_key()?, rand::random()),
+                JoinToken::new(&cluster_config.cluster_key()?, rand::random()),
                 now_ms(),
             );
             let expires_at_ms = current_time_ms.saturating_add(lifetime.0.as_millis() as u64);
@@ -69,7 +70,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             })
             .await?;
             session.print(token.reveal());
-            let address = section
+            let address = cluster_config
                 .metadata
                 .first()
                 .map(ToString::to_string)

@@ -1,12 +1,12 @@
-//! Resolves a user that the operator gives by name or by access key.
+//! Looks up a user by name or by access key.
 
 use anyhow::{Result, bail};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::directory;
 
-/// Returns the access keys that `name_or_key` stands for: itself, or all of the named user's. Deleted
-/// keys are included only if the user has no others.
+/// If `name_or_key` is an access key, returns that key. Otherwise returns all keys of the user with
+/// that name. Deleted keys are included only if the user has no others.
 fn access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
     if config.users.contains_key(name_or_key) {
         return Ok(vec![name_or_key.to_owned()]);
@@ -17,10 +17,12 @@ fn access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
             .user_for_key(key)
             .map(|user| user.entity.name.as_str())
     };
-    let named_keys = config.users.values().filter(|key| {
+    let matching_credentials = config.users.values().filter(|key| {
         key.display_name == name_or_key || user_name(&key.access_key) == Some(name_or_key)
     });
-    let keys: Vec<String> = named_keys.map(|key| key.access_key.clone()).collect();
+    let keys: Vec<String> = matching_credentials
+        .map(|key| key.access_key.clone())
+        .collect();
     match keys
         .iter()
         .map(|key| user_name(key))

@@ -142,8 +142,9 @@ async fn add(
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
-        // If a user with this name exists, persist its identity first, so that policies that name
-        // it keep referring to that user. Otherwise record when the new one was created.
+        // If a user with this name exists, persist that user's identity first, so that policies
+        // with this name keep referring to the existing user. Otherwise record the new user's
+        // creation time.
         let directory = directory(config);
         let persist_changes = directory.persist_user(&user.display_name).or_else(|_| {
             let key = Credential {
@@ -233,7 +234,8 @@ async fn commit_identity_change(
         match metadata.cluster_command(batch_command).await? {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
-            // The metadata service has one rejection for its limit on all kinds of entries.
+            // The metadata service also returns `TooManyBuckets` when there are too many users or
+            // access keys.
             Err(ClusterRejection::TooManyBuckets) => bail!(
                 "LimitExceeded: the cluster has reached its limit on users, access keys and \
                  buckets; remove some that are no longer needed"
@@ -247,7 +249,7 @@ async fn commit_identity_change(
 async fn list(session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
-    let last_used_by_key = fetch_last_used_times(&metadata, &config).await;
+    let last_used_time_by_key = fetch_last_used_times(&metadata, &config).await;
     let format_bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
     let directory = directory(&config);
     let format_row = |user: &User| {
@@ -262,7 +264,7 @@ async fn list(session: &Session) -> Result<()> {
             Some(key_owner) if key_owner.owner.is_none() => "IAM",
             _ => "owner",
         };
-        let last_used = last_used_by_key
+        let last_used = last_used_time_by_key
             .get(&user.access_key)
             .map_or("-", String::as_str);
         let cells = [
@@ -364,7 +366,7 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         let directory = directory(config);
-        let deletion = |user_name: &str| {
+        let build_deletion_change = |user_name: &str| {
             let Changes { documents, keys } = directory.force_delete_user(user_name)?;
             let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
             Ok(IdentityChange {
@@ -377,7 +379,7 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
             .user(name_or_key)
             .is_ok_and(|user| user.all_access_keys().next().is_none());
         if has_no_keys && !config.users.contains_key(name_or_key) {
-            return deletion(name_or_key);
+            return build_deletion_change(name_or_key);
         }
         let access_key = any_access_key(config, name_or_key)?;
         let access_key = access_key.as_str();
@@ -400,7 +402,7 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
                 ..IdentityChange::default()
             });
         };
-        deletion(user_name)
+        build_deletion_change(user_name)
     })
     .await
 }

@@ -13,31 +13,33 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{header_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, Shape, ShardIndex, StripeId};
 
-/// Stores a stripe on the node's only disk, except for its first `lost_shards` shards.
+/// Stores a stripe on the node's only disk, except for its first `lost_shard_count` shards.
 async fn store_stripe(
     client: &mut Client,
     stripe: StripeId,
     mut bytes: Vec<u8>,
-    lost_shards: usize,
+    lost_shard_count: usize,
 ) {
     let shape = chunk_shape(stripe).unwrap();
     let shard_bytes = shape.shard_bytes(bytes.len());
     bytes.resize(shard_bytes * DATA_SHARDS, 0);
     let mut parity = vec![0; shard_bytes * PARITY_SHARDS];
-    let data: Vec<&[u8]> = bytes.chunks(shard_bytes).collect();
-    let mut outputs: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
-    let (data, outputs) = (
-        data.as_slice().try_into().unwrap(),
-        outputs
+    let data_shards: Vec<&[u8]> = bytes.chunks(shard_bytes).collect();
+    let mut parity_shards: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
+    let (data_shards, parity_shards) = (
+        data_shards.as_slice().try_into().unwrap(),
+        parity_shards
             .as_mut_slice()
             .try_into()
             .expect("expected four parity shards"),
     );
-    tenfour_erasure::best().encode(data, outputs, None).unwrap();
+    tenfour_erasure::best()
+        .encode(data_shards, parity_shards, None)
+        .unwrap();
     for (index, payload) in ShardIndex::all()
         .zip(bytes.chunks(shard_bytes).chain(parity.chunks(shard_bytes)))
         .filter(|(index, _)| shape.stores(*index))
-        .skip(lost_shards)
+        .skip(lost_shard_count)
     {
         let (block_crcs, payload_bytes) = (block_sums(payload), shard_bytes as u32);
         let digest = shard_digest(stripe, index, payload_bytes, &block_crcs);
@@ -79,8 +81,8 @@ fn backups_only_node_serves_restore_and_rejects_others() {
         };
         let mut client = cluster.client(provider).await;
         let sealer = Sealer::new(&cluster_key(), CLUSTER);
-        for (number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
-            let stripe = chunk_stripe_id(7, number);
+        for (chunk_number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
+            let stripe = chunk_stripe_id(7, chunk_number);
             store_stripe(
                 &mut client,
                 stripe,
@@ -106,18 +108,20 @@ fn backups_only_node_serves_restore_and_rejects_others() {
             );
             let endpoints = cluster.node().endpoints().to_vec();
             let unreachable_endpoint = Endpoint::Shm("/nowhere/node.sock".into());
-            let addresses = [("there", endpoints), ("away", vec![unreachable_endpoint])].map(
-                |(name, endpoints)| NodeAddress {
-                    name: name.to_owned(),
-                    endpoints,
-                },
-            );
+            let addresses = [
+                ("reachable", endpoints),
+                ("unreachable", vec![unreachable_endpoint]),
+            ]
+            .map(|(name, endpoints)| NodeAddress {
+                name: name.to_owned(),
+                endpoints,
+            });
             let (disks, failures) = RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &addresses)
                 .await
                 .unwrap();
             assert_eq!(
                 (disks.disk_count(), failures.len(), failures[0].0.as_str()),
-                (1, 1, "away")
+                (1, 1, "unreachable")
             );
             let (disks, catalogue) = (Arc::new(disks), catalogue.clone());
             let read_task = tokio::task::spawn_blocking(move || {
@@ -157,24 +161,27 @@ fn shortened_backup_survives_four_lost_shards_but_not_five() {
             chunk_count: 1,
             bytes: 50_000,
         };
-        for (backup, lost_shards) in [(7, 4), (8, 5)] {
+        for (backup_number, lost_shard_count) in [(7, 4), (8, 5)] {
             let sealer = Sealer::new(&cluster_key(), CLUSTER);
             let catalogue = Catalogue {
                 cluster: CLUSTER,
-                number: backup,
+                number: backup_number,
                 created_ms: 1,
                 snapshots: vec![snapshot],
             };
-            for (number, content, lost_shards) in [
-                (1, content.clone(), lost_shards),
+            for (chunk_number, content, lost_shard_count) in [
+                (1, content.clone(), lost_shard_count),
                 (0, catalogue.to_bytes(), 4),
             ] {
-                let stripe = with_shape(chunk_stripe_id(backup, number), Shape::new(8).unwrap());
+                let stripe = with_shape(
+                    chunk_stripe_id(backup_number, chunk_number),
+                    Shape::new(8).unwrap(),
+                );
                 store_stripe(
                     &mut client,
                     stripe,
                     sealer.seal(stripe, &content).unwrap(),
-                    lost_shards,
+                    lost_shard_count,
                 )
                 .await;
             }
@@ -187,7 +194,7 @@ fn shortened_backup_survives_four_lost_shards_but_not_five() {
             .await
             .unwrap();
         let read_task = tokio::task::spawn_blocking(move || {
-            let (disks, mut restored) = (Arc::new(disks), Vec::new());
+            let (disks, mut restored_bytes) = (Arc::new(disks), Vec::new());
             let backups = disks.list_backups();
             assert!(matches!(
                 backups[0].backup,
@@ -196,13 +203,13 @@ fn shortened_backup_survives_four_lost_shards_but_not_five() {
             assert!(backups[1].backup.is_ok());
             disks
                 .snapshot_reader(7, &snapshot)
-                .read_to_end(&mut restored)
+                .read_to_end(&mut restored_bytes)
                 .unwrap();
-            assert!(restored == content);
+            assert!(restored_bytes == content);
             assert!(
                 disks
                     .snapshot_reader(8, &snapshot)
-                    .read_to_end(&mut restored)
+                    .read_to_end(&mut restored_bytes)
                     .is_err()
             );
         });

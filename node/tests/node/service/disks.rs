@@ -36,7 +36,8 @@ fn poisoned_disk_returns_error_and_is_reported() {
         assert_eq!(client.store(1, 4096).await, Ok(()));
         let mut poisoned_disks = node.watch_poisoned_disks();
         assert!(poisoned_disks.borrow_and_update().is_empty());
-        // Wait for zeroing to finish, so that the injected failure hits the record's flush.
+        // Wait until the store has finished pre-zeroing segments, so that the injected failure hits
+        // the record's flush.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults {
             flushes_before_failure: Some(0),
@@ -50,7 +51,7 @@ fn poisoned_disk_returns_error_and_is_reported() {
         assert_eq!(
             client.fetch_and_verify(1, 4096).await,
             Ok(()),
-            "reads must still work"
+            "a poisoned disk must still serve reads"
         );
         assert_eq!(
             client.fetch_and_verify(2, 4096).await,
@@ -110,11 +111,11 @@ fn slow_disk_does_not_block_other_disks() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
-        let slow_config = DiskConfig {
+        let slow_disk_config = DiskConfig {
             id: DiskId(8),
             ..config.disks[0].clone()
         };
-        config.disks.push(slow_config);
+        config.disks.push(slow_disk_config);
         let new_disk = |name: &str| FaultyDisk::new(&dir.path().join(name));
         let disks = [(DISK_ID, new_disk("fast")), (DiskId(8), new_disk("slow"))];
         let shared_disks = disks.clone();
@@ -238,7 +239,7 @@ fn empty_directory_is_rejected_for_existing_disk() {
 }
 
 #[test]
-fn failed_disk_does_not_block_others() {
+fn disks_that_fail_to_open_do_not_block_others() {
     run(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
@@ -398,7 +399,11 @@ fn slow_opening_disk_does_not_block_others() {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
-        assert_eq!(client.epoch, Epoch(7), "the map must already be known");
+        assert_eq!(
+            client.epoch,
+            Epoch(7),
+            "the node must report its map epoch before all disks are open"
+        );
         assert_eq!(client.store(1, 4096).await, Ok(()));
         assert_eq!(client.fetch_and_verify(1, 4096).await, Ok(()));
         let node = start_task.await.unwrap().unwrap();
@@ -475,7 +480,7 @@ fn only_the_hung_disk_is_marked_lost() {
         let offline_disks = node.offline_disks();
         assert!(
             matches!(&offline_disks[..], [disk] if disk.disk == HUNG_DISK && !disk.is_opening),
-            "the disk must be reported for alerting: {offline_disks:?}"
+            "the hung disk must be reported as offline: {offline_disks:?}"
         );
         drop(release_tx);
         node.shutdown().await;
@@ -503,7 +508,7 @@ fn late_mounted_disk_is_not_lost() {
         std::fs::create_dir(&mount_point).unwrap();
         let node = Node::start(config.clone()).await.unwrap();
         assert_eq!(node.unopened_disks().len(), 1);
-        // Simulate the mount, which hides the empty directory.
+        // Simulate a late mount: replace the empty mount point with the disk's contents.
         std::fs::remove_dir_all(&mount_point).unwrap();
         std::fs::rename(&stash_dir, &mount_point).unwrap();
         node.watch_open_disks()
@@ -534,8 +539,8 @@ fn locked_disk_is_served_once_released() {
             ..config.disks[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        // Hold the disk's lock, as would a killed node process that cannot exit because another
-        // disk hangs.
+        // Hold the disk's lock. This simulates a killed node process that cannot exit because
+        // another disk hangs.
         let superblock = std::fs::File::open(locked_dir.join(SUPERBLOCK)).unwrap();
         superblock.lock().unwrap();
         let node = Node::start(config).await.unwrap();
@@ -551,7 +556,7 @@ fn locked_disk_is_served_once_released() {
         assert_eq!(
             node.unopened_disks().len(),
             1,
-            "the disk must be reported for alerting"
+            "the locked disk must still be reported as unopened"
         );
         drop(superblock);
         node.watch_open_disks()

@@ -147,7 +147,7 @@ impl Client {
             .expect("timed out waiting for a message from the node");
         match received {
             Ok(Received::Message(message)) => Some(FromNode::from_bytes(&message).unwrap()),
-            Ok(other) => panic!("a node never writes with immediate data: {other:?}"),
+            Ok(other) => panic!("expected a message from the node, found {other:?}"),
             Err(_) => None,
         }
     }
@@ -164,7 +164,8 @@ impl Client {
             .unwrap();
     }
 
-    /// Writes the bytes produced by `fill` to a slot, without waiting for the response.
+    /// Writes the bytes produced by `fill` to one of the node's staging slots, without waiting for
+    /// the response. `fill` returns the number of bytes to write.
     async fn write(&self, slot: u16, fill: impl FnOnce(&mut Buffer) -> usize) {
         let mut buffer = self.domain.pool().lease(RECORD_BYTES_MAX).await.unwrap();
         let length = fill(&mut buffer);
@@ -189,7 +190,10 @@ impl Client {
                 next_grant,
             } => {
                 let old_grant = std::mem::replace(&mut self.slots[usize::from(slot)], next_grant);
-                assert_ne!(old_grant.key, next_grant.key, "a grant is never used twice");
+                assert_ne!(
+                    old_grant.key, next_grant.key,
+                    "the slot's new grant must have a new key"
+                );
                 Some((slot, result))
             }
             other => panic!("expected Stored, found {other:?}"),
@@ -241,8 +245,8 @@ impl Client {
                 result,
             } => {
                 assert_eq!(echoed_request_id, request_id);
-                let sealed_grant = grant.seal().await;
-                result.map(|table| (sealed_grant.to_vec(), table))
+                let received_buffer = grant.seal().await;
+                result.map(|table| (received_buffer.to_vec(), table))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
@@ -277,7 +281,8 @@ impl Client {
         }
     }
 
-    /// Fetches a whole shard and its block table, without verification by the node.
+    /// Fetches a whole shard and its table of block checksums, asking the node not to verify the
+    /// payload.
     async fn fetch_unverified(
         &mut self,
         shard: ShardRef,
@@ -301,8 +306,8 @@ impl Client {
         .await;
         match self.next_message().await.unwrap() {
             FromNode::Fetched { result, .. } => {
-                let sealed_grant = grant.seal().await;
-                result.map(|table| (sealed_grant.to_vec(), table))
+                let received_buffer = grant.seal().await;
+                result.map(|table| (received_buffer.to_vec(), table))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
@@ -341,6 +346,7 @@ fn shard_ref(number: u64, shard_bytes: usize) -> ShardRef {
     }
 }
 
+/// Runs `test` once over shared memory and once over TCP, each with a timeout.
 fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -5,7 +5,7 @@ use super::*;
 use std::sync::Arc;
 use tenfour_node::StartError;
 use tenfour_placement::{
-    ClusterMap, Disk, DiskState, Node as Server, NodeState, PlacementGroup, Slot,
+    ClusterMap, Disk, DiskState, Node as MapNode, NodeState, PlacementGroup, Slot,
 };
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
@@ -17,7 +17,7 @@ fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> A
         disk: if index == 0 { first_slot_disk } else { DISK_ID },
         sources: Vec::new(),
     };
-    let node_info = Server {
+    let node_info = MapNode {
         endpoints: Vec::new(),
         rack: "r".to_owned(),
         state: node_state,
@@ -206,8 +206,8 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 fn disconnected_clients_leak_no_slots() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        // Each client takes 16 slots out of 30 MiB of staging memory, so the next client would get
-        // fewer if any slots leaked.
+        // Each client takes 16 slots, and only 30 MiB of staging memory is available. If any slots
+        // leaked, the next client would get fewer than 16.
         for round in 0..12_u64 {
             let client = loop {
                 let hello = Hello {
@@ -217,7 +217,7 @@ fn disconnected_clients_leak_no_slots() {
                 };
                 match Client::connect(cluster.node(), provider, &hello).await {
                     Ok(client) if client.slots.len() == 16 => break client,
-                    // The previous client is still being cleaned up.
+                    // The node has not released the previous client's slots yet.
                     _ => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             };
@@ -236,7 +236,7 @@ fn disconnected_clients_leak_no_slots() {
 }
 
 #[test]
-fn twenty_gateways_can_connect_and_early_ones_get_all_their_slots() {
+fn twenty_gateways_can_connect_and_the_first_three_get_all_slots() {
     run(async |provider| {
         let cluster = Cluster::start_with_staging_bytes(provider, 96 << 20).await;
         let mut clients = Vec::new();

@@ -12,7 +12,7 @@ use tenfour_types::{
     Digest, LeaseId, MetaGroupId, PlacementGroupId, ShardIndex, StripeId, StripeRow,
 };
 
-/// A stripe whose shards are not stored anywhere.
+/// Returns the metadata of a stripe whose shards are not stored anywhere.
 fn lost_stripe() -> StripeRow {
     StripeRow {
         id: StripeId {
@@ -39,16 +39,16 @@ fn shard_round_trips_and_survives_restart() {
         }));
         let mut client = cluster.client(provider).await;
         assert_eq!((client.slots.len(), client.epoch), (16, Epoch(6)));
-        let sizes = [SHARD_BYTES_MIN, 64, 100_032, SHARD_BYTES_MAX];
-        for (number, bytes) in sizes.into_iter().enumerate() {
+        let shard_sizes = [SHARD_BYTES_MIN, 64, 100_032, SHARD_BYTES_MAX];
+        for (number, bytes) in shard_sizes.into_iter().enumerate() {
             assert_eq!(client.store(number as u64, bytes).await, Ok(()));
         }
         for is_restarted in [false, true] {
-            for (number, bytes) in sizes.into_iter().enumerate() {
+            for (number, bytes) in shard_sizes.into_iter().enumerate() {
                 assert_eq!(
                     client.fetch_and_verify(number as u64, bytes).await,
                     Ok(()),
-                    "restarted {is_restarted}"
+                    "after restart: {is_restarted}"
                 );
             }
             let block_bytes = CRC_BLOCK_BYTES as u32;
@@ -116,7 +116,7 @@ fn concurrent_fetches_all_complete() {
         for number in 0..4 {
             assert_eq!(client.store(number, SHARD_BYTES_MAX).await, Ok(()));
         }
-        // More fetches than the node can buffer at once.
+        // Send more fetches than the node can buffer at once.
         let shard_bytes = SHARD_BYTES_MAX;
         let mut grants = Vec::new();
         for request_id in 0..40_u32 {
@@ -142,8 +142,8 @@ fn concurrent_fetches_all_complete() {
                 panic!("expected Fetched")
             };
             assert!(result.is_ok());
-            let sealed_grant = grants[request as usize].take().unwrap().seal().await;
-            assert!(sealed_grant[..] == payload(u64::from(request % 4), shard_bytes)[..]);
+            let received_buffer = grants[request as usize].take().unwrap().seal().await;
+            assert!(received_buffer[..] == payload(u64::from(request % 4), shard_bytes)[..]);
         }
     });
 }
@@ -189,7 +189,8 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             ShardError::NotFound
         );
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        // The previous record's bytes in the slot must not be accepted as a new record.
+        // Send a zero-length write. The slot still holds the previous record, which must not be
+        // accepted as a new one.
         client
             .connection
             .write(

@@ -15,7 +15,7 @@ use tenfour_types::shard_service::ShardError;
 
 /// Returns faults that slow down reads, so that the rebuild is still running when the test checks
 /// it.
-fn slow_reads() -> Faults {
+fn slow_read_faults() -> Faults {
     Faults {
         read_delay: Duration::from_millis(60),
         ..Faults::default()
@@ -29,7 +29,7 @@ fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
     assert!(
         result_receivers
             .iter()
-            .all(|response| wait(response) == Ok(()))
+            .all(|receiver| wait(receiver) == Ok(()))
     );
 }
 
@@ -88,7 +88,7 @@ fn rebuilding_disk_accepts_stores_and_never_reports_not_found() {
     assert_eq!(delete_shards(&disk_store, (0..1000).step_by(3)), Ok(()));
     drop(disk_store);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow_reads());
+    fixture.disk.set_faults(slow_read_faults());
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     assert!(disk_store.rebuild_progress().is_some() && !disk_store.status().healthy);
     let overloaded_result = Err(ShardError::Overloaded);
@@ -149,9 +149,9 @@ fn rebuilding_disk_accepts_stores_and_never_reports_not_found() {
     );
 }
 
-/// Waits until the rebuild has scanned `segment_count` segments, and returns the total number to
-/// scan.
-fn wait_for_segments(disk_store: &TestStore, segment_count: u64) -> u64 {
+/// Waits until the rebuild has scanned `segment_count` segments. Returns the total number of
+/// segments that the rebuild must scan.
+fn wait_for_scanned_segments(disk_store: &TestStore, segment_count: u64) -> u64 {
     loop {
         let progress = disk_store
             .rebuild_progress()
@@ -176,15 +176,15 @@ fn rebuild_resumes_after_restart() {
         assert_eq!(delete_shards(&disk_store, (0..1500).step_by(3)), Ok(()));
         drop(disk_store);
         fixture.cut_power(0, None);
-        fixture.disk.set_faults(slow_reads());
+        fixture.disk.set_faults(slow_read_faults());
         let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
         disk_store.set_feature_level(feature_level);
-        let total_segments = wait_for_segments(&disk_store, 5);
+        let total_segments = wait_for_scanned_segments(&disk_store, 5);
         store_shards(&disk_store, 1500..1510);
         drop(disk_store);
         let index_dir = fixture.index_dir();
         fixture.cut_power(0, Some(&index_dir));
-        fixture.disk.set_faults(slow_reads());
+        fixture.disk.set_faults(slow_read_faults());
         let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
         assert_eq!(
             fetch(&disk_store, 1501, SMALL_BYTES),
@@ -195,7 +195,7 @@ fn rebuild_resumes_after_restart() {
             fetch(&disk_store, 1499, SMALL_BYTES),
             Err(ShardError::Overloaded)
         );
-        let remaining_segments = wait_for_segments(&disk_store, 0);
+        let remaining_segments = wait_for_scanned_segments(&disk_store, 0);
         assert!(
             remaining_segments + 5 <= total_segments,
             "the rebuild should resume, but {remaining_segments} of {total_segments} segments remain"
@@ -220,9 +220,9 @@ fn foreground_replay_finishes_interrupted_rebuild() {
     assert_eq!(delete_shards(&disk_store, 0..300), Ok(()));
     drop(disk_store);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow_reads());
+    fixture.disk.set_faults(slow_read_faults());
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
-    wait_for_segments(&disk_store, 3);
+    wait_for_scanned_segments(&disk_store, 3);
     store_shards(&disk_store, 1000..1200);
     drop(disk_store);
     fixture.disk.set_faults(Faults::default());
@@ -239,7 +239,7 @@ fn unindexed_segment_is_not_reused() {
     store_shards(&disk_store, 0..400);
     drop(disk_store);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow_reads());
+    fixture.disk.set_faults(slow_read_faults());
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     // Write more shards than fit on the disk.
     let result_receivers: Vec<_> = (1000..2000)
@@ -247,7 +247,7 @@ fn unindexed_segment_is_not_reused() {
         .collect();
     let stored_numbers: Vec<u64> = (1000..)
         .zip(&result_receivers)
-        .filter(|(_, response)| wait(response) == Ok(()))
+        .filter(|(_, receiver)| wait(receiver) == Ok(()))
         .map(|(number, _)| number)
         .collect();
     fixture.disk.set_faults(Faults::default());
@@ -267,7 +267,7 @@ fn unindexed_segment_is_not_reused() {
 
 #[test]
 fn space_is_reserved_for_rebuilding_a_lost_index() {
-    // The index may take up to 1/64 of the segments' space.
+    // The store reserves 1/64 of the space used by segments for the rebuilt index.
     let (segment_bytes, spare_segments) = (64 << 10, 3);
     let (mut fixture, disk_settings) = (Fixture::new(), settings(segment_bytes, 1000));
     let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
@@ -296,7 +296,7 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     );
     assert!(
         (12..=16).contains(&free_segment_count),
-        "space for {free_segment_count} more segments"
+        "expected space for 12 to 16 more segments, found {free_segment_count}"
     );
     fixture.disk.set_faults(Faults::default());
     assert_contents(&disk_store, |_| true, 0..2800);
@@ -309,7 +309,7 @@ fn shard_stored_again_during_rebuild_is_deduplicated() {
     store_shards(&disk_store, 0..300);
     drop(disk_store);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow_reads());
+    fixture.disk.set_faults(slow_read_faults());
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     store_shards(&disk_store, 250..300);
     fixture.disk.set_faults(Faults::default());

@@ -17,11 +17,11 @@ use tenfour_types::shard_service::ShardError;
 fn flipped_bit_damages_only_its_record() {
     let shard_bytes = 40_000 / 64 * 64;
     let record_len = record_bytes(shard_bytes);
-    let offsets = [
+    let offsets_in_record = [
         0, 9, 17, 25, 57, 64, 65, 90, 110, 120, 128, 140, 300, 5000, 30_000,
     ];
-    for rebuilds_index in [false, true] {
-        for offset in offsets {
+    for should_rebuild_index in [false, true] {
+        for offset in offsets_in_record {
             let mut fixture = Fixture::new();
             let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
             for number in 0..3 {
@@ -31,11 +31,11 @@ fn flipped_bit_damages_only_its_record() {
             fixture
                 .disk
                 .corrupt(&file_name(0), |contents| contents[byte_offset] ^= 4);
-            let (disk_store, expected_error) = if rebuilds_index {
+            let (disk_store, expected_error) = if should_rebuild_index {
                 drop(disk_store);
                 fixture.cut_power(0, None);
-                // A record in the last segment that fails verification is treated as torn, and
-                // dropped.
+                // At startup, a record in the last segment that fails verification is treated as a
+                // torn write and dropped.
                 (
                     open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap(),
                     ShardError::NotFound,
@@ -127,7 +127,7 @@ fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
     let record_len = record_bytes(shard_bytes);
     // In the first case, the unreadable block is in the second record's payload. In the second
     // case, it is in the last record's header.
-    for (bad_offset, affected_shard, expected_damaged_keys) in [
+    for (unreadable_relative_offset, affected_shard, expected_damaged_keys) in [
         (record_len + 8192, 1, vec![key(1, shard_bytes)]),
         (2 * record_len, 2, vec![]),
     ] {
@@ -136,7 +136,8 @@ fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
         (0..3).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
         drop(disk_store);
         fixture.cut_power(0, None);
-        let unreadable_offset = Some(u64::from(FIRST_RECORD_OFFSET) + bad_offset as u64);
+        let unreadable_offset =
+            Some(u64::from(FIRST_RECORD_OFFSET) + unreadable_relative_offset as u64);
         fixture.disk.set_faults(Faults {
             unreadable_offset,
             ..Faults::default()
@@ -273,7 +274,7 @@ fn damaged_segment_header_affects_no_other_segment() {
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
         (0..150).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())),
-        "the second header copy must be used"
+        "the store must fall back to the segment header's second copy"
     );
     drop(disk_store);
     fixture
@@ -318,12 +319,12 @@ fn lost_active_segment_affects_no_others_across_reopens() {
     fixture
         .disk
         .corrupt(&file_name(1), |contents| contents[..8192].fill(0));
-    for open_count in 0..3 {
+    for previous_open_count in 0..3 {
         let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
         assert_eq!(
             disk_store.status().shards,
             records_per_segment,
-            "opened {open_count} times before"
+            "opened {previous_open_count} times before"
         );
         assert!(
             (0..records_per_segment)
@@ -384,12 +385,12 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
             "the error must count as a disk loss: {error}"
         );
     }
-    // Fail one read of each header copy.
+    // Fail only the first read of each of one segment's two header copies.
     let disk_store = open_with_failing_reads(1, 2).unwrap();
     assert_eq!(
         (count_lost_shards(&disk_store), count_quarantined_segments()),
         (0, 0),
-        "a transient fault must lose nothing"
+        "a transient read error must not lose shards or quarantine a segment"
     );
     drop(disk_store);
     let records_per_segment =
@@ -490,7 +491,7 @@ fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
     assert_eq!(
         store(&disk_store, 1, SMALL_BYTES),
         Ok(()),
-        "the store must not be deduplicated against the damaged copy"
+        "the new write must not be deduplicated against the damaged copy"
     );
     assert_eq!(verify(&disk_store, 1, SMALL_BYTES), Ok(()));
 }

@@ -69,15 +69,15 @@ fn foreign_directory_is_rejected() {
         create(open_disk(), disk_settings),
         Err(OpenError::Exists { disk: DISK_ID })
     ));
-    let other_settings = DiskSettings {
+    let mismatched_settings = DiskSettings {
         cluster: ClusterId([1; 16]),
         ..disk_settings
     };
     assert!(matches!(
-        open(open_disk(), other_settings),
+        open(open_disk(), mismatched_settings),
         Err(OpenError::WrongCluster { found: CLUSTER, .. })
     ));
-    for other_settings in [
+    for mismatched_settings in [
         DiskSettings {
             disk_id: DiskId(1),
             ..disk_settings
@@ -88,7 +88,7 @@ fn foreign_directory_is_rejected() {
         },
     ] {
         assert!(matches!(
-            open(open_disk(), other_settings),
+            open(open_disk(), mismatched_settings),
             Err(OpenError::WrongDisk {
                 found: (NODE, DISK_ID),
                 ..

@@ -45,12 +45,12 @@ fn group_flush_precedes_every_acknowledgement() {
     assert!(
         result_receivers
             .iter()
-            .all(|response| wait(response) == Ok(()))
+            .all(|receiver| wait(receiver) == Ok(()))
     );
     let flush_count = disk_store.status().flushes - initial_flush_count;
     assert!(
         (1..=10).contains(&flush_count),
-        "100 stores at once took {flush_count} flushes"
+        "100 concurrent writes took {flush_count} flushes"
     );
 }
 
@@ -59,36 +59,43 @@ fn large_records_are_written_once_and_survive_power_cuts() {
     for seed in 0..3 {
         let mut fixture = Fixture::new();
         let disk_store = create(fixture.disk.clone(), settings(64 << 20, 2)).unwrap();
-        let size_of = |number| {
+        let shard_bytes_of = |number| {
             if number % 10 == 9 {
                 SMALL_BYTES
             } else {
                 SHARD_BYTES_MAX
             }
         };
-        assert_eq!(store(&disk_store, 0, size_of(0)), Ok(()));
+        assert_eq!(store(&disk_store, 0, shard_bytes_of(0)), Ok(()));
         fixture.wait_until_idle();
         let (writes_before, _) = fixture.disk.write_and_flush_counts();
         for number in 1..20 {
-            assert_eq!(store(&disk_store, number, size_of(number)), Ok(()));
+            assert_eq!(store(&disk_store, number, shard_bytes_of(number)), Ok(()));
         }
-        let (writes, _) = fixture.disk.write_and_flush_counts();
-        assert_eq!(writes - writes_before, 19, "no zeroes were written");
+        let (writes_after_large_records, _) = fixture.disk.write_and_flush_counts();
+        assert_eq!(
+            writes_after_large_records - writes_before,
+            19,
+            "space for large records must not be pre-zeroed"
+        );
         for number in 100..130 {
             assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
         }
         fixture.wait_until_idle();
-        let (later_writes, _) = fixture.disk.write_and_flush_counts();
-        assert!(later_writes - writes > 30, "small records get zeroed space");
+        let (writes_after_small_records, _) = fixture.disk.write_and_flush_counts();
+        assert!(
+            writes_after_small_records - writes_after_large_records > 30,
+            "space for small records must be pre-zeroed"
+        );
         fixture.cut_power(seed, None);
         drop(disk_store);
         let disk_store = open(fixture.disk.clone(), settings(64 << 20, 2)).unwrap();
-        assert_eq!(store(&disk_store, 20, size_of(20)), Ok(()));
+        assert_eq!(store(&disk_store, 20, shard_bytes_of(20)), Ok(()));
         for number in 100..130 {
             assert_eq!(fetch(&disk_store, number, SMALL_BYTES), Ok(()));
         }
         for number in 0..=20 {
-            assert_eq!(fetch(&disk_store, number, size_of(number)), Ok(()));
+            assert_eq!(fetch(&disk_store, number, shard_bytes_of(number)), Ok(()));
         }
     }
 }
@@ -96,11 +103,11 @@ fn large_records_are_written_once_and_survive_power_cuts() {
 #[test]
 fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     let mut fixture = Fixture::new();
-    let poison_calls = Arc::new(AtomicU32::new(0));
-    let callback_poison_calls = Arc::clone(&poison_calls);
+    let poison_call_count = Arc::new(AtomicU32::new(0));
+    let callback_call_count = Arc::clone(&poison_call_count);
     let on_poison = Arc::new(move |disk_id| {
         assert_eq!(disk_id, DISK_ID);
-        callback_poison_calls.fetch_add(1, Ordering::SeqCst);
+        callback_call_count.fetch_add(1, Ordering::SeqCst);
     });
     let disk_store =
         DiskStore::create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4), on_poison).unwrap();
@@ -140,7 +147,7 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         (write_count, flush_count),
         "the store wrote to or flushed a poisoned disk"
     );
-    assert_eq!(poison_calls.load(Ordering::SeqCst), 1);
+    assert_eq!(poison_call_count.load(Ordering::SeqCst), 1);
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
@@ -222,7 +229,7 @@ fn recovery_flushes_unflushed_records() {
         "the test requires that the record was not yet flushed when the process died"
     );
     fixture.disk = disk_after_crash;
-    // Delay flushes. Otherwise the flush that follows zeroing ahead could make the record durable
+    // Delay flushes. Otherwise the flush after pre-zeroing a segment could make the record durable
     // before the power cut.
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(300),
@@ -233,7 +240,7 @@ fn recovery_flushes_unflushed_records() {
     assert_eq!(
         disk_store.status().shards,
         2,
-        "the second store must be deduplicated"
+        "storing the shard again must not add a second copy"
     );
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
@@ -244,10 +251,10 @@ fn recovery_flushes_unflushed_records() {
 fn storage_thread_panic_poisons_disk_and_fails_waiters() {
     for operation in [DiskOp::Create, DiskOp::Write, DiskOp::Read] {
         let fixture = Fixture::new();
-        let poison_calls = Arc::new(AtomicU32::new(0));
-        let callback_poison_calls = Arc::clone(&poison_calls);
+        let poison_call_count = Arc::new(AtomicU32::new(0));
+        let callback_call_count = Arc::clone(&poison_call_count);
         let on_poison = Arc::new(move |_| {
-            callback_poison_calls.fetch_add(1, Ordering::SeqCst);
+            callback_call_count.fetch_add(1, Ordering::SeqCst);
         });
         let disk_store =
             DiskStore::create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4), on_poison).unwrap();
@@ -267,12 +274,12 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             .collect();
         let results: Vec<_> = result_receivers
             .iter()
-            .map(|response| response.recv_timeout(Duration::from_secs(10)))
+            .map(|receiver| receiver.recv_timeout(Duration::from_secs(10)))
             .collect();
         assert!(
             results
                 .iter()
-                .all(|response| *response != Err(RecvTimeoutError::Timeout)),
+                .all(|result| *result != Err(RecvTimeoutError::Timeout)),
             "{operation:?}"
         );
         // The disk is poisoned first, and stops serving reads shortly afterwards.
@@ -296,7 +303,7 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             Err(ShardError::DiskOut)
         );
         drop(disk_store);
-        assert_eq!(poison_calls.load(Ordering::SeqCst), 1, "{operation:?}");
+        assert_eq!(poison_call_count.load(Ordering::SeqCst), 1, "{operation:?}");
     }
 }
 
@@ -312,7 +319,8 @@ fn recovery_rewrites_records_whose_flush_failed() {
     });
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
     // Crash the process before it reports the poisoned disk. The record is still readable from the
-    // page cache, but a plain flush would succeed without writing it.
+    // page cache, but its pages are marked clean, so another flush would succeed without writing
+    // it.
     fixture.disk = fixture
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));
@@ -321,7 +329,7 @@ fn recovery_rewrites_records_whose_flush_failed() {
     assert_eq!(
         disk_store.status().shards,
         2,
-        "the second store must be deduplicated"
+        "storing the shard again must not add a second copy"
     );
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
@@ -341,13 +349,13 @@ fn fetches_do_not_wait_for_verifies() {
         .map(|_| start_verify(&disk_store, 1, SMALL_BYTES))
         .collect();
     assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
-    let early_verification_count = verify_receivers
+    let completed_verification_count = verify_receivers
         .iter()
-        .filter(|response| response.try_recv().is_ok())
+        .filter(|receiver| receiver.try_recv().is_ok())
         .count();
     assert!(
-        early_verification_count < 30,
-        "{early_verification_count} verifications completed before the fetch"
+        completed_verification_count < 30,
+        "{completed_verification_count} verifications completed before the fetch"
     );
     fixture.disk.set_faults(Faults::default());
 }

@@ -1,4 +1,4 @@
-//! The index only locates copies, and can be lost without losing data.
+//! The index only records where each shard copy is stored, so losing it loses no data.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
@@ -11,7 +11,7 @@ use tenfour_node::disk::{Disk, Faults, RealDisk};
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
-/// Lists all copies, in pages of `limit`.
+/// Lists the keys of all shard copies, fetching `limit` at a time.
 fn list_all_copies(disk_store: &TestStore, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
     let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
@@ -64,7 +64,7 @@ fn index_directory_can_be_deleted_safely() {
     assert!(
         result_receivers
             .iter()
-            .all(|response| wait(response) == Ok(()))
+            .all(|receiver| wait(receiver) == Ok(()))
     );
     let status = disk_store.status();
     drop(disk_store);
@@ -110,7 +110,7 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
         assert!(
             result_receivers
                 .iter()
-                .all(|response| wait(response) == Ok(()))
+                .all(|receiver| wait(receiver) == Ok(()))
         );
     };
     let mut present_shards: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
@@ -174,8 +174,8 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
         ),
         Ok(())
     );
-    // Keep writing and deleting until the segments with the first shards, and those with their
-    // tombstones, have been recycled.
+    // Keep writing and deleting until the segments that held the first 40 shards and their
+    // tombstones have been recycled.
     for round in 1..8 {
         let numbers = round * 100..round * 100 + 40;
         numbers
@@ -257,7 +257,7 @@ fn index_out_of_space_does_not_poison_disk() {
     );
 }
 
-/// Runs with the file descriptor limit exhausted.
+/// Simulates a process that has run out of file descriptors.
 #[test]
 #[ignore = "run as a subprocess by descriptor_exhaustion_does_not_poison_disk"]
 fn descriptor_exhaustion_subprocess() {
@@ -291,8 +291,8 @@ fn descriptor_exhaustion_subprocess() {
     let result_receivers: Vec<_> = (100..300)
         .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
-    // The last write cannot complete without a new segment. The wait also gives a faulty
-    // implementation time to poison the disk.
+    // The last write cannot complete without a new segment. If the store wrongly poisoned the disk
+    // for this error, it would do so during this wait.
     assert!(
         result_receivers
             .last()
@@ -304,7 +304,7 @@ fn descriptor_exhaustion_subprocess() {
     assert!(
         result_receivers
             .iter()
-            .all(|response| wait(response) == Ok(()))
+            .all(|receiver| wait(receiver) == Ok(()))
     );
     assert!((0..300).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
     println!("\npoisoned: {:?}", disk_store.poison_reason());
@@ -319,7 +319,7 @@ fn descriptor_exhaustion_does_not_poison_disk() {
     );
 }
 
-/// Runs while the process temporarily can neither write nor reopen the index.
+/// Simulates a period in which the process can neither write nor reopen the index.
 #[test]
 #[ignore = "run as a subprocess by closed_index_returns_retryable_error"]
 fn closed_index_subprocess() {
@@ -363,7 +363,7 @@ fn closed_index_subprocess() {
     assert_eq!(
         fetch(&disk_store, 1, SMALL_BYTES),
         Ok(()),
-        "rows in memory must still be served"
+        "shards whose index rows are in memory must still be served"
     );
     setrlimit(Resource::Fsize, fsize_limit).unwrap();
     setrlimit(Resource::Nofile, nofile_limit).unwrap();

@@ -30,7 +30,7 @@ fn populate_disk(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
         assert!(
             result_receivers
                 .iter()
-                .all(|response| wait(response) == Ok(()))
+                .all(|receiver| wait(receiver) == Ok(()))
         );
         let (shards_to_keep, shards_to_delete): (Vec<u64>, Vec<u64>) =
             numbers.partition(|number| number % 3 != 0);
@@ -95,7 +95,8 @@ fn index_damaged_anywhere_is_rebuilt() {
     for path in list_files(&intact_index_dir) {
         let relative_path = path.strip_prefix(&intact_index_dir).unwrap().to_owned();
         let file_bytes = path.metadata().unwrap().len();
-        // Also corrupt a table's section count, from which fjall sizes an allocation.
+        // Also corrupt the section count in each table file, because fjall uses it as an allocation
+        // size.
         let section_count_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
@@ -142,7 +143,7 @@ fn index_damaged_at_runtime_recovers_automatically() {
     assert!(
         results
             .into_iter()
-            .any(|response| response == Err(ShardError::Overloaded)),
+            .any(|result| result == Err(ShardError::Overloaded)),
         "the index damage was not detected"
     );
     assert_contents(&disk_store, &present_shards, &deleted_shards, "rebuilt");

@@ -27,7 +27,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
             .unwrap()
         };
         let settings = settings(8 << 20, 4);
-        let sizes = [
+        let shard_sizes = [
             SMALL_BYTES,
             64,
             16 << 10,
@@ -37,7 +37,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
         ];
         let disk_store = create(open_disk(), settings).unwrap();
         let check_all_shards = |disk_store: &_| {
-            for (number, shard_bytes) in sizes.into_iter().enumerate() {
+            for (number, shard_bytes) in shard_sizes.into_iter().enumerate() {
                 let number = number as u64;
                 assert_eq!(fetch(disk_store, number, shard_bytes), Ok(()));
                 assert_eq!(verify(disk_store, number, shard_bytes), Ok(()));
@@ -58,7 +58,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
                 }
             }
         };
-        let result_receivers: Vec<_> = sizes
+        let result_receivers: Vec<_> = shard_sizes
             .iter()
             .enumerate()
             .map(|(number, bytes)| start_store(&disk_store, number as u64, *bytes))
@@ -66,18 +66,18 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
         assert!(
             result_receivers
                 .iter()
-                .all(|response| wait(response) == Ok(()))
+                .all(|receiver| wait(receiver) == Ok(()))
         );
         check_all_shards(&disk_store);
-        assert_eq!(disk_store.status().shards, sizes.len() as u64);
-        let used_bytes: usize = sizes.iter().map(|bytes| record_bytes(*bytes)).sum();
+        assert_eq!(disk_store.status().shards, shard_sizes.len() as u64);
+        let used_bytes: usize = shard_sizes.iter().map(|bytes| record_bytes(*bytes)).sum();
         assert_eq!(disk_store.status().used_bytes, used_bytes as u64);
         drop(disk_store);
         let disk_store = open(open_disk(), settings).unwrap();
         check_all_shards(&disk_store);
         assert_eq!(
             (disk_store.status().shards, disk_store.status().used_bytes),
-            (sizes.len() as u64, used_bytes as u64)
+            (shard_sizes.len() as u64, used_bytes as u64)
         );
     }
 }
@@ -123,7 +123,7 @@ fn duplicate_store_writes_no_second_copy() {
     assert!(
         result_receivers
             .iter()
-            .all(|response| wait(response) == Ok(()))
+            .all(|receiver| wait(receiver) == Ok(()))
     );
     assert_eq!(disk_store.status().shards, 2);
     assert_eq!(
@@ -152,36 +152,39 @@ fn record_for_another_disk_is_rejected() {
 #[test]
 fn rejected_records_return_specific_errors() {
     let (valid_record, _) = record(1, SMALL_BYTES);
-    let memory = valid_record.into_memory();
-    let verify_modified = |modify: &dyn Fn(&mut [u8]), received_bytes: usize| {
-        let mut copy = tenfour_node::disk::AlignedBuffer::zeroed(memory.len());
-        copy.copy_from_slice(&memory);
+    let record_buffer = valid_record.into_memory();
+    let verify_modified_record = |modify: &dyn Fn(&mut [u8]), received_bytes: usize| {
+        let mut copy = tenfour_node::disk::AlignedBuffer::zeroed(record_buffer.len());
+        copy.copy_from_slice(&record_buffer);
         modify(&mut copy);
         tenfour_node::store::VerifiedRecord::verify(copy, received_bytes)
             .map(drop)
             .map_err(|(_, error)| error)
     };
     let full_len = 192 + SMALL_BYTES;
-    assert_eq!(verify_modified(&|_| {}, full_len), Ok(()));
+    assert_eq!(verify_modified_record(&|_| {}, full_len), Ok(()));
     assert_eq!(
-        verify_modified(&|_| {}, full_len - 64),
-        Err(ShardError::Malformed)
-    );
-    assert_eq!(verify_modified(&|_| {}, 0), Err(ShardError::Malformed));
-    assert_eq!(
-        verify_modified(&|_| {}, usize::MAX),
+        verify_modified_record(&|_| {}, full_len - 64),
         Err(ShardError::Malformed)
     );
     assert_eq!(
-        verify_modified(&|bytes| bytes[70] ^= 1, full_len),
+        verify_modified_record(&|_| {}, 0),
         Err(ShardError::Malformed)
     );
     assert_eq!(
-        verify_modified(&|bytes| bytes[130] ^= 1, full_len),
+        verify_modified_record(&|_| {}, usize::MAX),
+        Err(ShardError::Malformed)
+    );
+    assert_eq!(
+        verify_modified_record(&|bytes| bytes[70] ^= 1, full_len),
+        Err(ShardError::Malformed)
+    );
+    assert_eq!(
+        verify_modified_record(&|bytes| bytes[130] ^= 1, full_len),
         Err(ShardError::ChecksumMismatch)
     );
     assert_eq!(
-        verify_modified(&|bytes| bytes[1000] ^= 1, full_len),
+        verify_modified_record(&|bytes| bytes[1000] ^= 1, full_len),
         Err(ShardError::ChecksumMismatch)
     );
 }

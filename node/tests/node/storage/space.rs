@@ -20,12 +20,12 @@ fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shar
     assert!(
         result_receivers
             .iter()
-            .all(|response| wait(response) == Ok(()))
+            .all(|receiver| wait(receiver) == Ok(()))
     );
 }
 
-/// Deletes one shard with a tombstone record of its own. Retries until there is space for the
-/// tombstone, which takes seconds, or up to a minute on a busy machine.
+/// Deletes one shard in a separate request, so that it gets its own tombstone record. Retries until
+/// there is space for the tombstone, which takes seconds, or up to a minute on a busy machine.
 fn delete_one(disk_store: &TestStore, number: u64) {
     let mut result = Err(ShardError::DiskFull);
     for _ in 0..600 {
@@ -83,7 +83,7 @@ fn full_disk_rejects_stores_before_enospc_and_serves_reads() {
         stored_count += 1;
         assert!(stored_count < 1000);
     }
-    // The shards must fill three segments, except for the tombstone reserve.
+    // The shards must fill three segments, except for the space reserved for tombstones.
     assert_eq!(
         stored_count,
         u64::from(3 * (SEGMENT_BYTES - FIRST_RECORD_OFFSET) - SEGMENT_BYTES / 16)
@@ -95,9 +95,9 @@ fn full_disk_rejects_stores_before_enospc_and_serves_reads() {
     );
     let status = disk_store.status();
     assert!(status.healthy);
-    let expected_range = status.capacity_bytes * 9 / 10..=status.capacity_bytes;
+    let expected_used_bytes_range = status.capacity_bytes * 9 / 10..=status.capacity_bytes;
     assert!(
-        expected_range.contains(&status.used_bytes),
+        expected_used_bytes_range.contains(&status.used_bytes),
         "the status must show the disk as full: {status:?}"
     );
     assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
@@ -194,7 +194,10 @@ fn disk_out_of_space_is_reported_full_and_stays_healthy() {
     });
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 100)).unwrap();
     let stored_count = fill_disk(&disk_store);
-    assert!((60..200).contains(&stored_count), "{stored_count} stored");
+    assert!(
+        (60..200).contains(&stored_count),
+        "{stored_count} shards were stored"
+    );
     assert!(disk_store.status().healthy);
     assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
     // Deleting still works, one shard at a time.
@@ -239,7 +242,7 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
         );
         if round % 5 == 4 {
             drop(disk_store);
-            // Lose the index every second time.
+            // Discard the index at every second restart.
             let index_dir = fixture.index_dir();
             fixture.cut_power(round, (round % 2 == 0).then_some(index_dir.as_path()));
             disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
@@ -319,7 +322,8 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
         "expected one pair per segment, except the spare: {pair_count}"
     );
     delete_all(&disk_store, 1000..1000 + pair_count, small_bytes);
-    // A segment fits two and a half large records, so compaction moves some and then stops.
+    // A segment has space for only about two large records, so compaction cannot remove all dead
+    // space. It must still stop.
     wait_for_compaction(&disk_store);
     assert!((0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
@@ -340,13 +344,13 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
 fn compaction_survives_power_cut() {
     for seed in 1..=10 {
         let mut fixture = Fixture::new();
-        let config = settings(SEGMENT_BYTES, 12);
-        let disk_store = create(fixture.disk.clone(), config).unwrap();
+        let disk_settings = settings(SEGMENT_BYTES, 12);
+        let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
         store_shards(&disk_store, 0..500, SMALL_BYTES);
         drop(disk_store);
         let old_index_dir = fixture.dir.path().join("old-index");
         copy_dir(&fixture.index_dir(), &old_index_dir);
-        let disk_store = open(fixture.disk.clone(), config).unwrap();
+        let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
         delete_all(
             &disk_store,
             (0..500).filter(|number| number % 5 != 0),
@@ -367,7 +371,7 @@ fn compaction_survives_power_cut() {
         // The index is either lost or older than the deletions.
         fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index_dir.as_path()));
         drop(disk_store);
-        let disk_store = open(fixture.disk.clone(), config).unwrap();
+        let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
         for number in 0..500 {
             let expected = if number % 5 == 0 {
                 Ok(())
@@ -395,30 +399,31 @@ fn segment_file_bytes(disk: &FaultyDisk) -> u64 {
 #[test]
 fn free_segments_are_returned_to_the_file_system_and_reused() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT_BYTES, 24);
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let disk_settings = settings(SEGMENT_BYTES, 24);
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     let stored_count = fill_disk(&disk_store);
     let is_kept = |number: &u64| number.is_multiple_of(100);
-    let (full_bytes, capacity_bytes) = (
+    let (file_bytes_when_full, capacity_bytes) = (
         segment_file_bytes(&fixture.disk),
         disk_store.status().capacity_bytes,
     );
     let deleted_numbers = (0..stored_count).filter(|number| !is_kept(number));
     delete_all(&disk_store, deleted_numbers, SMALL_BYTES);
-    let is_released = (0..900).any(|_| {
+    let was_space_released = (0..900).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        segment_file_bytes(&fixture.disk) < full_bytes / 4
+        segment_file_bytes(&fixture.disk) < file_bytes_when_full / 4
     });
     assert!(
-        is_released,
-        "{} of {full_bytes} bytes",
+        was_space_released,
+        "the segment files still use {} of {file_bytes_when_full} bytes",
         segment_file_bytes(&fixture.disk)
     );
     assert_eq!(disk_store.status().capacity_bytes, capacity_bytes);
-    // Without an index, the truncated segments are scanned too.
+    // Discard the index, so that startup also scans the segment files that were truncated to
+    // release space.
     fixture.cut_power(1, None);
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     for number in 0..stored_count {
         let expected = is_kept(&number).then_some(()).ok_or(ShardError::NotFound);
         assert_eq!(
@@ -433,7 +438,7 @@ fn free_segments_are_returned_to_the_file_system_and_reused() {
     }
     fixture.cut_power(2, None);
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
         new_numbers
             .into_iter()

@@ -27,9 +27,10 @@ const SEGMENT_BYTES: u32 = 64 << 10;
 /// Two shards of this size fill a segment.
 const SHARD_BYTES: usize = 20_032;
 /// Maximum number of segments that a node scans before it starts serving a disk.
-const FOREGROUND_SEGMENTS: usize = 64;
-/// File name of the generation journal.
-const JOURNAL_FILE: &str = "lives";
+const FOREGROUND_SEGMENTS_MAX: usize = 64;
+/// File name of the generation journal, which records each new or reused segment, so that startup
+/// knows which headers are newer than the checkpoint.
+const GENERATION_JOURNAL_FILE: &str = "lives";
 
 const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 1000);
 
@@ -55,7 +56,7 @@ fn store_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>
     assert!(
         response_receivers
             .iter()
-            .all(|response| wait(response) == Ok(()))
+            .all(|receiver| wait(receiver) == Ok(()))
     );
 }
 
@@ -87,26 +88,26 @@ fn has_shards(disk_store: &TestStore, shard_numbers: impl IntoIterator<Item = u6
 
 #[test]
 fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
-    let reads_at_startup = |level, shard_count: u64| {
+    let count_startup_reads = |level, shard_count: u64| {
         let fixture = Fixture::new();
         let disk_store = create_at_level(&fixture, level);
         store_shards(&disk_store, 0..shard_count);
         drop(disk_store);
-        let (disk_store, reads) = open_at_level(&fixture, level);
+        let (disk_store, startup_read_count) = open_at_level(&fixture, level);
         assert!(
             has_shards(&disk_store, (0..shard_count).step_by(7))
                 && disk_store.status().shards == shard_count
         );
-        reads
+        startup_read_count
     };
     let [reads_with_few_segments, reads_with_many_segments] =
-        [40, 600].map(|shards| reads_at_startup(Level::NEWEST, shards));
+        [40, 600].map(|shards| count_startup_reads(Level::NEWEST, shards));
     assert!(
         reads_with_many_segments < 30 && reads_with_many_segments <= reads_with_few_segments + 10,
         "{reads_with_few_segments} reads for 20 segments, {reads_with_many_segments} for 300"
     );
     let [reads_with_few_segments, reads_with_many_segments] =
-        [40, 600].map(|shards| reads_at_startup(OLD_RELEASE_LEVEL, shards));
+        [40, 600].map(|shards| count_startup_reads(OLD_RELEASE_LEVEL, shards));
     assert!(
         reads_with_many_segments >= reads_with_few_segments + 2 * 250,
         "{reads_with_few_segments} reads for 20 segments, {reads_with_many_segments} for 300"
@@ -188,37 +189,38 @@ fn partial_checkpoint_is_ignored() {
     delete_shards(&disk_store, 10..20);
     drop(disk_store);
     let index_dir = fixture.index_dir();
-    let length_before = open_index_journal(&index_dir).metadata().unwrap().len();
+    let journal_bytes_before = open_index_journal(&index_dir).metadata().unwrap().len();
     let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
     store_shards(&disk_store, 40..60);
     delete_shards(&disk_store, 20..30);
     drop(disk_store);
-    let length_after = open_index_journal(&index_dir).metadata().unwrap().len();
+    let journal_bytes_after = open_index_journal(&index_dir).metadata().unwrap().len();
     assert!(
-        length_after > length_before + 1000,
-        "{length_before} to {length_after}"
+        journal_bytes_after > journal_bytes_before + 1000,
+        "{journal_bytes_before} to {journal_bytes_after}"
     );
     damage_first_header(&fixture);
-    for twelfths in 0..=12 {
-        let length = length_before + (length_after - length_before) * twelfths / 12;
+    for kept_twelfths in 0..=12 {
+        let truncated_bytes = journal_bytes_before
+            + (journal_bytes_after - journal_bytes_before) * kept_twelfths / 12;
         let mut restarted_fixture = Fixture {
             disk: fixture.disk.clone(),
             ..Fixture::new()
         };
         restarted_fixture.cut_power(0, Some(&index_dir));
         open_index_journal(&restarted_fixture.index_dir())
-            .set_len(length)
+            .set_len(truncated_bytes)
             .unwrap();
         let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
             has_shards(&disk_store, (0..10).chain(30..60)),
-            "{length} of {length_before} to {length_after}"
+            "{truncated_bytes} of {journal_bytes_before} to {journal_bytes_after}"
         );
         let are_deleted = (10..30)
             .all(|number| fetch(&disk_store, number, SHARD_BYTES) == Err(ShardError::NotFound));
         assert!(
             are_deleted && disk_store.status().shards == 40,
-            "{length} of {length_before} to {length_after}"
+            "{truncated_bytes} of {journal_bytes_before} to {journal_bytes_after}"
         );
     }
 }
@@ -244,7 +246,7 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     let (disk_store, _) = open_at_level(&fixture, OLD_RELEASE_LEVEL);
     delete_shards(&disk_store, 20..30);
     store_shards(&disk_store, 60..64);
-    // Let the next segment be prepared, so that the checkpoint includes it.
+    // Wait until the store has preallocated the next segment, so that the checkpoint includes it.
     fixture.wait_until_idle();
     drop(disk_store);
     // The old release expects a version 1 summary of each segment. The summary holds the `order`
@@ -270,7 +272,7 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
             .disk
             .file_names()
             .iter()
-            .any(|name| name == JOURNAL_FILE)
+            .any(|name| name == GENERATION_JOURNAL_FILE)
     );
     // Simulate the old release's checkpoint, which is shorter and stored in only one keyspace.
     {
@@ -287,10 +289,10 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
         database.persist(PersistMode::SyncAll).unwrap();
     }
     let present_shards = || (0..20).chain(30..64);
-    let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
+    let (disk_store, startup_read_count) = open_at_level(&fixture, Level::NEWEST);
     assert!(
-        reads > 60 && has_shards(&disk_store, present_shards()),
-        "{reads} reads"
+        startup_read_count > 60 && has_shards(&disk_store, present_shards()),
+        "{startup_read_count} reads"
     );
     fixture.wait_until_idle();
     drop(disk_store);
@@ -299,10 +301,12 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
         2,
         "the checkpoint must have version 2, which makes the old release rebuild the index"
     );
-    let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
+    let (disk_store, startup_read_count) = open_at_level(&fixture, Level::NEWEST);
     assert!(
-        reads < 30 && has_shards(&disk_store, present_shards()) && disk_store.status().shards == 54,
-        "{reads} reads"
+        startup_read_count < 30
+            && has_shards(&disk_store, present_shards())
+            && disk_store.status().shards == 54,
+        "{startup_read_count} reads"
     );
 }
 
@@ -312,27 +316,27 @@ fn all_headers_are_read_without_intact_generation_journal() {
         "missing",
         "damaged",
         "older than the checkpoint",
-        "overtaken",
+        "wrapped around",
     ] {
         let fixture = Fixture::new();
         let disk_store = create_at_level(&fixture, Level::NEWEST);
         store_shards(&disk_store, 0..40);
         drop(disk_store);
         let mut old_journal = Vec::new();
-        fixture
-            .disk
-            .corrupt(JOURNAL_FILE, |contents| old_journal.clone_from(contents));
+        fixture.disk.corrupt(GENERATION_JOURNAL_FILE, |contents| {
+            old_journal.clone_from(contents)
+        });
         let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
         copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
-        let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
-        assert!(reads < 30, "{reads} reads");
+        let (disk_store, startup_read_count) = open_at_level(&fixture, Level::NEWEST);
+        assert!(startup_read_count < 30, "{startup_read_count} reads");
         store_shards(&disk_store, 40..80);
         drop(disk_store);
         let mut restarted_fixture = Fixture {
             disk: fixture.disk.clone(),
             ..Fixture::new()
         };
-        let index_dir = if case == "overtaken" {
+        let index_dir = if case == "wrapped around" {
             checkpointed_index_dir
         } else {
             fixture.index_dir()
@@ -340,25 +344,26 @@ fn all_headers_are_read_without_intact_generation_journal() {
         restarted_fixture.cut_power(0, Some(&index_dir));
         restarted_fixture
             .disk
-            .corrupt(JOURNAL_FILE, |contents| match case {
+            .corrupt(GENERATION_JOURNAL_FILE, |contents| match case {
                 "missing" => contents.clear(),
                 "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
                 "older than the checkpoint" => *contents = old_journal,
-                // Simulate a journal whose ring has wrapped around since the checkpoint.
+                // The journal is a ring buffer. Simulate one that has wrapped around since the
+                // checkpoint.
                 _ => contents
                     .chunks_mut(64 << 10)
                     .for_each(|copy| copy[..30 * 64].fill(0)),
             });
-        let (disk_store, reads) = open_at_level(&restarted_fixture, Level::NEWEST);
+        let (disk_store, startup_read_count) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
-            reads > 80 && has_shards(&disk_store, 0..80),
-            "{case}: {reads} reads"
+            startup_read_count > 80 && has_shards(&disk_store, 0..80),
+            "{case}: {startup_read_count} reads"
         );
         drop(disk_store);
-        let (disk_store, reads) = open_at_level(&restarted_fixture, Level::NEWEST);
+        let (disk_store, startup_read_count) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
-            reads < 30 && has_shards(&disk_store, 0..80),
-            "{case}, after reopening: {reads} reads"
+            startup_read_count < 30 && has_shards(&disk_store, 0..80),
+            "{case}, after reopening: {startup_read_count} reads"
         );
     }
 }
@@ -419,7 +424,7 @@ fn full_disk_is_served_without_generation_journal() {
             .disk
             .file_names()
             .iter()
-            .any(|name| name == JOURNAL_FILE)
+            .any(|name| name == GENERATION_JOURNAL_FILE)
     );
     let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
     assert!(has_shards(&disk_store, 10..20) && !disk_store.is_poisoned());
@@ -431,7 +436,7 @@ fn full_disk_is_served_without_generation_journal() {
             .disk
             .file_names()
             .iter()
-            .any(|name| name == JOURNAL_FILE)
+            .any(|name| name == GENERATION_JOURNAL_FILE)
     );
 }
 
@@ -471,8 +476,8 @@ fn write_segment_files(dir: &Path, count: u32) {
 fn measure_start_time() {
     let dir = tempfile::tempdir().unwrap();
     let (open_disk, count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
-    let config = settings(64 << 20, 2 * u64::from(count));
-    drop(create(open_disk(), config).unwrap());
+    let disk_settings = settings(64 << 20, 2 * u64::from(count));
+    drop(create(open_disk(), disk_settings).unwrap());
     let delete_index = || std::fs::remove_dir_all(open_disk().index_dir()).unwrap();
     delete_index();
     write_segment_files(dir.path(), count);
@@ -482,7 +487,8 @@ fn measure_start_time() {
     );
     let measure_startup = |label: &str, level: Level, foreground_segments: usize| {
         let started = Instant::now();
-        let disk_store = open_with_backfill(open_disk(), config, foreground_segments).unwrap();
+        let disk_store =
+            open_with_backfill(open_disk(), disk_settings, foreground_segments).unwrap();
         let time_to_serve = started.elapsed();
         while disk_store.rebuild_progress().is_some() {
             std::thread::sleep(Duration::from_millis(1));
@@ -506,16 +512,16 @@ fn measure_start_time() {
     );
     delete_index();
     measure_startup(
-        "no index, served meanwhile",
+        "no index, serving during the scan",
         OLD_RELEASE_LEVEL,
-        FOREGROUND_SEGMENTS,
+        FOREGROUND_SEGMENTS_MAX,
     );
-    measure_startup("level 2", OLD_RELEASE_LEVEL, FOREGROUND_SEGMENTS);
+    measure_startup("level 2", OLD_RELEASE_LEVEL, FOREGROUND_SEGMENTS_MAX);
     // This startup still reads the index written at the previous feature level.
     measure_startup(
         "level 3, for the first time",
         Level::NEWEST,
-        FOREGROUND_SEGMENTS,
+        FOREGROUND_SEGMENTS_MAX,
     );
-    measure_startup("level 3", Level::NEWEST, FOREGROUND_SEGMENTS);
+    measure_startup("level 3", Level::NEWEST, FOREGROUND_SEGMENTS_MAX);
 }

@@ -1,5 +1,5 @@
-//! Removes a drained node from the cluster. If `tenfour up` manages the cluster, also stops running
-//! the node's process.
+//! Removes a drained node from the cluster. If `tenfour up` manages the cluster, also stops the
+//! node's process.
 
 use super::{POLL_INTERVAL, wait_until_empty};
 use crate::commands::session::{Session, noteln, outln};
@@ -16,7 +16,7 @@ pub(super) async fn remove(
     metadata: &Metadata,
     session: &Session,
     node: NodeId,
-    wait: bool,
+    should_wait: bool,
 ) -> Result<()> {
     let node_id = node.0;
     let map = metadata.refresh_map().await?;
@@ -30,11 +30,14 @@ pub(super) async fn remove(
         );
         return Ok(());
     }
-    if wait && is_leaving(&map, node) && map.count_slots_referencing(&node_disks(&map, node)) > 0 {
+    if should_wait
+        && is_leaving(&map, node)
+        && map.count_slots_referencing(&node_disks(&map, node)) > 0
+    {
         wait_until_empty(session, metadata, node).await?;
     }
-    let disks = node_actions::close(metadata, node).await?;
-    wait_for_no_misplaced_shards(session, metadata, node, &disks, wait).await?;
+    let disk_ids = node_actions::close(metadata, node).await?;
+    wait_for_no_misplaced_shards(session, metadata, node, &disk_ids, should_wait).await?;
     session.print(node_actions::remove_closed(metadata, node).await?);
     if let Some(dir) = session.local_dir() {
         remove_node(dir, node_id)?;

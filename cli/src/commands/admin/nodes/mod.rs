@@ -176,18 +176,18 @@ async fn add(
     count: Option<u32>,
     skip_admission: bool,
 ) -> Result<()> {
-    let is_local = session.local_dir().is_some();
-    if !is_local && (count.is_some() || skip_admission) {
+    let is_managed_by_up = session.local_dir().is_some();
+    if !is_managed_by_up && (count.is_some() || skip_admission) {
         bail!(
             "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start \
              `tenfour node` on the new machines, which then register and wait"
         );
     }
-    let nodes: Vec<NodeId> = match (nodes.is_empty(), is_local) {
+    let nodes: Vec<NodeId> = match (nodes.is_empty(), is_managed_by_up) {
         (false, _) => nodes.into_iter().map(NodeId).collect(),
         (true, _) => match pending_nodes(&*metadata.refresh_map().await?) {
             waiting_nodes
-                if !is_local
+                if !is_managed_by_up
                     || (!waiting_nodes.is_empty() && count.is_none() && !skip_admission) =>
             {
                 waiting_nodes
@@ -306,19 +306,22 @@ async fn wait_for_slots(
     loop {
         let map = metadata.refresh_map().await?;
         if last_epoch.replace(map.epoch) != Some(map.epoch) {
-            let remaining = count_remaining(&map)?;
-            if remaining == 0 {
+            let remaining_slot_count = count_remaining(&map)?;
+            if remaining_slot_count == 0 {
                 return Ok(());
             }
-            if remaining < last_reported_count / 10 * 9 {
-                noteln!(session, "{remaining} placement group slots left to move");
-                last_reported_count = remaining;
+            if remaining_slot_count < last_reported_count / 10 * 9 {
+                noteln!(
+                    session,
+                    "{remaining_slot_count} placement group slots left to move"
+                );
+                last_reported_count = remaining_slot_count;
             }
             if map.slots_moving() == 0
                 && rebalancing::fetch_rates(metadata).await?.limits.slots == Some(0)
             {
                 bail!(
-                    "{remaining} placement group slots are left to move, but rebalancing is paused; resume it with `tenfour \
+                    "{remaining_slot_count} placement group slots are left to move, but rebalancing is paused; resume it with `tenfour \
                      admin rebalance --resume`"
                 );
             }

@@ -87,12 +87,12 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
     session.table(&["backup", "taken", "", "size", "holds", "state"], &rows);
 }
 
-/// Returns the chain of the newest restorable backup that matches the filter, and reports why any
-/// newer backups cannot be used.
+/// Selects the newest restorable backup that matches the filter, and returns its chain: the backup
+/// and those that it depends on. Reports through `notify` why any newer backups cannot be used.
 ///
-/// A cluster that was bootstrapped again over disks with old backups restarts backup numbers at 1.
-/// If numbers and timestamps disagree on which backup is the newest, this fails, and the operator
-/// must choose.
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
+/// 1. If numbers and timestamps disagree on which backup is the newest, this fails, and the
+/// operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
     filter: BackupFilter,
@@ -114,8 +114,9 @@ pub(super) fn choose_backup(
     let highest_numbered_backup = restorable_backups
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
-    // A full backup can have a higher number than an incremental backup that was taken later. So
-    // within one series of backups, the newest is the one with the highest applied log indexes.
+    // A full backup can have a higher number than an incremental backup that was taken later. Among
+    // backups with the same `series`, the newest is therefore the one with the highest applied log
+    // indexes.
     let log_position = |backup: &Backup| {
         let applied_indexes = backup
             .catalogue
@@ -197,11 +198,11 @@ pub(super) fn choose_backup(
     let other_series_backups = restorable_backups
         .iter()
         .filter(|other| !is_same_series(newest, other));
-    let latest_of_other_series = other_series_backups
+    let newest_catalogue_of_other_series = other_series_backups
         .max_by_key(|other| other.catalogue.created_ms)
         .map(|other| &other.catalogue);
     if let Some(later_catalogue) =
-        latest_of_other_series.filter(|catalogue| catalogue.created_ms > taken_ms)
+        newest_catalogue_of_other_series.filter(|catalogue| catalogue.created_ms > taken_ms)
     {
         bail!(
             "backup {number} has the highest number, but backup {} was taken later: the cluster \

@@ -66,15 +66,16 @@ fn check_status(
     let members: BTreeMap<u64, ReplicaStatus> =
         replicas.map(|replica| (replica.replica, replica)).collect();
     // Count per group, since not every responding replica is a voter in every group.
-    let has_majority_with_extra_voters = |extra_voters: usize| {
+    let has_majority_with_extra_voters = |extra_voter_count: usize| {
         let mut groups = members.values().flat_map(|replica| &replica.groups);
         groups.all(|group| {
-            let responding_voters = group
+            let responding_voter_count = group
                 .voters
                 .iter()
                 .filter(|voter| members.contains_key(voter))
                 .count();
-            group.voters.is_empty() || responding_voters + extra_voters > group.voters.len() / 2
+            group.voters.is_empty()
+                || responding_voter_count + extra_voter_count > group.voters.len() / 2
         })
     };
     let replica_ids: Vec<String> = members.keys().map(u64::to_string).collect();

@@ -1,8 +1,8 @@
 //! `tenfour admin restore-metadata`: restores lost metadata from a backup on the nodes' disks, or
 //! from the last surviving replica.
 //!
-//! This module passes what the disk reader (`tenfour_node::offline_recovery`) finds to the replica
-//! builder (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be
+//! This module reads backups and shards with `tenfour_node::offline_recovery`, builds replicas from
+//! them with `tenfour_metadata::restore`, and reports the result. A single-machine cluster must be
 //! stopped, because the restore locks its directory and all disks. In a multi-host cluster, the
 //! nodes keep running but the replicas must be stopped.
 
@@ -156,7 +156,7 @@ impl RestoreJob {
                 "an earlier restore was interrupted after all replicas were built; finishing it \
                  instead of starting over"
             );
-            self.publish(
+            self.install_replicas(
                 staged_restore,
                 arguments.replace || arguments.from_replica.is_some(),
             )?;
@@ -203,8 +203,8 @@ impl RestoreJob {
                 ),
                 _ => error,
             });
-        let (staged_restore, comparison, mismatch_log) = build_result?;
-        self.publish(staged_restore, arguments.replace)?;
+        let (staged_restore, comparison, mismatch_log_path) = build_result?;
+        self.install_replicas(staged_restore, arguments.replace)?;
         outln!(
             self.session,
             "restored the metadata from backup {}, taken {} ago ({})",
@@ -212,7 +212,7 @@ impl RestoreJob {
             format_age_since(catalogue.created_ms),
             ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
         );
-        print_comparison(&self.session, &comparison, "the backup", &mismatch_log);
+        print_comparison(&self.session, &comparison, "the backup", &mismatch_log_path);
         print_key_status(&self.session, &comparison, self.master_keys.as_ref());
         self.session.print(&self.next_steps);
         Ok(())
@@ -249,7 +249,7 @@ impl RestoreJob {
              tenfour@meta`)",
         )?;
         let joining_replicas = self.replicas_to_rejoin(&survivor)?;
-        let (disks, known_backups) = (self.open_disks()?, survivor.backups()?);
+        let (disks, backups_known_to_survivor) = (self.open_disks()?, survivor.backups()?);
         let backups = disks
             .as_ref()
             .map(|disks| disks.list_backups())
@@ -259,7 +259,7 @@ impl RestoreJob {
             .filter_map(|entry| Some(&entry.backup.as_ref().ok()?.catalogue));
         if let Some(newer_backup) = catalogues
             .max_by_key(|catalogue| catalogue.number)
-            .filter(|catalogue| catalogue.number > known_backups.last_started)
+            .filter(|catalogue| catalogue.number > backups_known_to_survivor.last_started)
         {
             bail!(
                 "this replica was lagging: backup {}, taken {} ago, is newer than its state. Omit --from-replica \
@@ -269,16 +269,16 @@ impl RestoreJob {
             );
         }
         let restore_source = RestoreSource::Replica(&survivor);
-        let (staged_restore, comparison, mismatch_log) =
+        let (staged_restore, comparison, mismatch_log_path) =
             self.build_replicas(restore_source, &joining_replicas, disks.as_ref())?;
         drop(survivor);
-        self.publish(staged_restore, true)?;
+        self.install_replicas(staged_restore, true)?;
         outln!(
             self.session,
             "restored the metadata from the replica in {}",
             dir.display()
         );
-        if let Some(backup) = known_backups.newest() {
+        if let Some(backup) = backups_known_to_survivor.newest() {
             outln!(
                 self.session,
                 "the newest backup known to the replica was taken {} ago",
@@ -286,7 +286,7 @@ impl RestoreJob {
             );
         }
         if disks.is_some() {
-            print_comparison(&self.session, &comparison, "this state", &mismatch_log);
+            print_comparison(&self.session, &comparison, "this state", &mismatch_log_path);
         }
         print_key_status(&self.session, &comparison, self.master_keys.as_ref());
         self.session.print(&self.next_steps);
@@ -384,8 +384,8 @@ impl RestoreJob {
         Ok(Some(Arc::new(disks)))
     }
 
-    /// Fails if a destination already holds metadata. This is checked first because a restore can
-    /// take hours.
+    /// Fails if a destination already holds metadata. This is checked before the replicas are
+    /// built, which can take hours.
     fn check_destinations_empty(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas.values() {
             if !is_vacant(dir)? {
@@ -405,9 +405,9 @@ impl RestoreJob {
         }
     }
 
-    /// Moves the completed replicas into place. Existing data is moved aside only at this point,
-    /// and only if it is an uninitialized store or `replace` is set.
-    fn publish(&self, staged_restore: StagedRestore, replace: bool) -> Result<()> {
+    /// Moves the completed replicas into place. Existing data is moved aside only at this point.
+    /// Unless `replace` is set, fails if that data is anything but an uninitialized store.
+    fn install_replicas(&self, staged_restore: StagedRestore, replace: bool) -> Result<()> {
         for dir in staged_restore.occupied_dirs()? {
             if !replace {
                 self.check_no_metadata_in(dir)?;

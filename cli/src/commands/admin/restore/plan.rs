@@ -235,7 +235,7 @@ async fn find_disks(
 }
 
 /// Returns one replica id per address. A replica that is rejoining after losing its data is a
-/// member under both its old id and a new, higher id. The new id is the one returned.
+/// member under both its old id and a new, higher id. Only the new id is returned.
 fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
     let id_by_address: BTreeMap<HostPort, u64> = topology
         .replicas
@@ -257,7 +257,7 @@ fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
 }
 
 /// Fails if `path` belongs to another user. Restored files are owned by the user who runs this
-/// command, so the metadata service could not open them.
+/// command, and a metadata service that runs as another user could not open them.
 fn check_file_owner(path: &Path) -> Result<()> {
     let existing_ancestor = path
         .ancestors()
@@ -266,8 +266,8 @@ fn check_file_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
-    // If `path` does not exist yet, any non-root user may create it: having permission suggests
-    // that this is the service's user. Root can write anywhere, so it must own the nearest existing
+    // If `path` does not exist yet, accept any non-root user: one who can create it is probably the
+    // service's user. Root can write anywhere, so accept root only if it owns the nearest existing
     // ancestor.
     if owner_uid != current_uid && (existing_ancestor == path || current_uid == 0) {
         bail!(

@@ -63,7 +63,7 @@ pub(super) fn print_comparison(
     session: &Session,
     comparison: &ComparisonTotals,
     state_name: &str,
-    mismatch_log: &Path,
+    mismatch_log_path: &Path,
 ) {
     let ComparisonTotals {
         stripe_count,
@@ -95,7 +95,7 @@ pub(super) fn print_comparison(
         );
     }
     if unreadable_count + newer_count > 0 {
-        outln!(session, "their ids are in {}", mismatch_log.display());
+        outln!(session, "their ids are in {}", mismatch_log_path.display());
     }
 }
 
