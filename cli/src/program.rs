@@ -95,7 +95,7 @@ impl Command {
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
-    disable_huge_pages();
+    disable_oversized_huge_pages();
     let matches = Arguments::command().get_matches();
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let log_level = if arguments.command.is_server() {
@@ -106,11 +106,11 @@ pub fn main() -> ExitCode {
     if arguments.command.writes_secrets() {
         umask(Mode::RWXG | Mode::RWXO);
     }
-    let log_result = log::init(log_level);
+    let log_init_result = log::init(log_level);
     if !arguments.command.is_server() {
         exit_on_broken_pipe();
     }
-    match log_result.and_then(|()| dispatch(arguments.command, &matches)) {
+    match log_init_result.and_then(|()| dispatch(arguments.command, &matches)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
         Err(error) if error.is::<RoleNotOnHostError>() || error.is::<NodeRemovedError>() => {
@@ -131,7 +131,7 @@ pub fn main() -> ExitCode {
 /// Disables transparent huge pages if base pages are larger than 4 KiB. With 64 KiB pages, common
 /// on AArch64, a huge page is 512 MiB, and the allocator would take memory in steps of that size.
 /// Child processes inherit the setting.
-fn disable_huge_pages() {
+fn disable_oversized_huge_pages() {
     if rustix::param::page_size() > 4096 {
         // Failure is harmless: the process only uses more memory.
         let _ = rustix::thread::disable_transparent_huge_pages(true);
@@ -171,7 +171,7 @@ fn dispatch(command: Command, matches: &ArgMatches) -> Result<()> {
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run(1, join::run(arguments)),
         Command::Meta(arguments) => process::run(cores, process::meta::run(arguments)),
-        // The other half is left to the disks' threads, three or more for each.
+        // Leave half of the cores to the storage threads, of which each disk has at least three.
         Command::Node(arguments) => process::run(cores / 2, process::node::run(arguments)),
         Command::Gateway(arguments) => process::run(
             cores,

@@ -18,11 +18,12 @@ const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Default directory of `tenfour up`.
 const DEFAULT_DATA_DIR: &str = "tenfour-data";
-/// The files in which commands look for the cluster on a configured host. The gateway's comes first,
-/// since only it names the master key and the counters' socket.
-const HOST_FILES: [&str; 4] = ["gateway.toml", "cluster.toml", "meta.toml", "node.toml"];
+/// Configuration files in `/etc/tenfour` that commands try, in order. `gateway.toml` comes first,
+/// since the files of other roles name neither the master key nor the metrics socket.
+const CONFIG_FILE_SEARCH_ORDER: [&str; 4] =
+    ["gateway.toml", "cluster.toml", "meta.toml", "node.toml"];
 
-/// The options that select a cluster whose key this user can read.
+/// Options that select a cluster for direct access. The user must be able to read its cluster key.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClusterOptions {
     /// Data directory of a cluster run by `tenfour up` [default: ./tenfour-data, if it exists].
@@ -35,16 +36,16 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Returns the cluster that the options name, or else the one in the working directory, or else
-    /// the one that this host is configured for.
+    /// Returns the cluster that the options name. Without options, tries `./tenfour-data`, then the
+    /// configuration in `/etc/tenfour`.
     pub fn find(&self) -> Option<ClusterArguments> {
         let data = self.data.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
         let config =
             if self.data.is_some() || self.config.is_some() || data.join("cluster.toml").exists() {
                 self.config.clone()
             } else {
-                let files =
-                    HOST_FILES.map(|name| Path::new(config::SHARED_FILE).with_file_name(name));
+                let files = CONFIG_FILE_SEARCH_ORDER
+                    .map(|name| Path::new(config::SHARED_FILE).with_file_name(name));
                 Some(files.into_iter().find(|file| file.exists())?)
             };
         Some(ClusterArguments { data, config })
@@ -242,10 +243,10 @@ mod tests {
             listener.local_addr().unwrap(),
             Arc::<AtomicUsize>::default(),
         );
-        let attempt_counter = Arc::clone(&attempt_count);
+        let server_attempt_count = Arc::clone(&attempt_count);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                attempt_counter.fetch_add(1, Ordering::Relaxed);
+                server_attempt_count.fetch_add(1, Ordering::Relaxed);
                 let _ = handshake::accept(&mut stream, &ClusterKey::from_bytes([7; 32]), b"").await;
             }
         });

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The check failed. The reason was already printed to stdout, which monitoring systems read.
+/// A health check failed. The reason was already printed to stdout, which monitoring systems read.
 #[derive(Debug)]
 pub struct CheckFailed;
 

@@ -40,7 +40,8 @@ pub struct ExporterArguments {
     /// can read it.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9014", value_parser = parse_listen_address)]
     listen: SocketAddr,
-    /// Export per-bucket usage if there are at most this many buckets; 0 disables it.
+    /// Export per-bucket usage if there are at most this many buckets; 0 disables per-bucket
+    /// metrics.
     #[arg(long, value_name = "N", default_value_t = 100)]
     buckets: usize,
 }

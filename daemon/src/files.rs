@@ -89,7 +89,7 @@ pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
         .with_context(error_context)
 }
 
-/// When run as root, gives `path` the same owner as `reference`.
+/// When run as root, gives `path` the same owner as `reference_path`.
 pub fn copy_owner_if_root(path: &Path, reference_path: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());

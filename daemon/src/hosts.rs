@@ -1,4 +1,4 @@
-//! Resolves the local addresses that operators give as IP addresses or host names.
+//! Resolves listen addresses, which operators give as IP addresses or host names.
 //!
 //! A host name to listen on is resolved immediately, and must resolve to a local address other than
 //! loopback. On some systems, such as Debian, `/etc/hosts` maps the machine's own name only to

@@ -40,7 +40,8 @@ const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hy
 const SUPPRESSED_TARGET: &str = "s3s";
 
 /// Maps each crate of an earlier release to the crates that were later split from it. A log filter
-/// that names the original crate also applies to those crates, so existing filters keep working.
+/// that names the original crate also applies to the newer crates, so existing filters keep
+/// working.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ("tenfour_cli", &["tenfour_daemon"]),
     ("tenfour_metadata", &["tenfour_metadata_client"]),
@@ -361,10 +362,10 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
 /// For each crate that was split from the crate of `target`, returns `target`'s module path under
 /// that crate's name.
 fn inherited_targets(target: &str) -> impl Iterator<Item = String> {
-    let (original_name, module_path) = target.split_at(target.find("::").unwrap_or(target.len()));
+    let (target_crate, module_path) = target.split_at(target.find("::").unwrap_or(target.len()));
     let split_crates = SPLIT_CRATES
         .iter()
-        .filter(move |(original_crate, _)| *original_crate == original_name)
+        .filter(move |(original_crate, _)| *original_crate == target_crate)
         .flat_map(|(_, split_crates)| *split_crates);
     split_crates.map(move |crate_name| format!("{crate_name}{module_path}"))
 }

@@ -22,7 +22,7 @@ use tenfour_types::HostPort;
 
 use toml::Table;
 
-const NOT_LOCAL_NOTE: &str = "Keys, certificates, disks and addresses were not checked: for that, run `tenfour config \
+const LOCAL_CHECKS_SKIPPED_NOTICE: &str = "Keys, certificates, disks and addresses were not checked. To check them, run `tenfour config \
      check` on each host, with the file in /etc/tenfour or with --local.";
 
 /// Subcommands of `tenfour config`.
@@ -31,8 +31,8 @@ pub enum ConfigCommand {
     /// Create the files for a new cluster: cluster.toml for all hosts, the cluster key, the master
     /// key for encrypted objects, and the root user's keys.
     New(NewArguments),
-    /// Validate a configuration file, whether shared or for one process, and show which processes
-    /// run on which hosts.
+    /// Validate a shared or per-process configuration file, and show which processes run on which
+    /// hosts.
     Check(CheckArguments),
     /// Show the effective options of a process, including defaults.
     Show(ShowArguments),
@@ -54,8 +54,8 @@ pub struct NewArguments {
     /// Capacity to use on each disk, such as 18TB [default: the size of its file system].
     #[arg(long, value_name = "SIZE")]
     capacity: Option<String>,
-    /// Number of metadata replicas, placed on the first hosts; 5 survive the loss of two [default:
-    /// 3, or 1 with fewer than three hosts].
+    /// Number of metadata replicas, placed on the first hosts. Five replicas tolerate the loss of
+    /// two [default: 3, or 1 with fewer than three hosts].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
     /// Number of gateways, placed on the last hosts. By default every host runs one.
@@ -76,7 +76,8 @@ pub struct CheckArguments {
     /// /etc/tenfour.
     #[arg(long)]
     local: bool,
-    /// This machine's host in a file for all hosts; implies --local [default: found by its name].
+    /// Name of this machine's host entry in a shared file; implies --local [default: this
+    /// machine's host name].
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
     /// Print the processes as JSON.
@@ -142,8 +143,8 @@ fn create(arguments: &NewArguments) -> Result<()> {
             existing_path.display()
         );
     }
-    let host_names = expand_all(hosts).context("--hosts")?;
-    let disk_count = expand_all(disks).context("--disks")?.len();
+    let host_names = expand_name_patterns(hosts).context("--hosts")?;
+    let disk_count = expand_name_patterns(disks).context("--disks")?.len();
     if let Some(dir) = disks.iter().find(|dir| !dir.trim().starts_with('/')) {
         bail!("--disks: {dir:?} is not an absolute path");
     }
@@ -165,10 +166,10 @@ fn create(arguments: &NewArguments) -> Result<()> {
         None => "# capacity = \"18TB\"    # of each disk; by default, the size of its file system"
             .to_owned(),
     };
-    let is_ipv6 = host_names.iter().any(|name| name.contains(':'));
+    let has_ipv6_host = host_names.iter().any(|name| name.contains(':'));
     let mut text = format!(
-        r#"# The same file on every host: each process finds its part by the name of its host.
-# `tenfour config check` says what runs where.
+        r#"# Use the same file on every host: each process finds its [[host]] section by host name.
+# `tenfour config check` shows which processes run on which hosts.
 
 [cluster]
 id = "{id}"
@@ -190,7 +191,7 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
 "#,
         id = hex::encode(rng.random::<[u8; 16]>()),
         disks = disk_list.join(", "),
-        any_address = if is_ipv6 { "[::]" } else { "0.0.0.0" },
+        any_address = if has_ipv6_host { "[::]" } else { "0.0.0.0" },
     );
     for (name, host_index) in host_names.iter().zip(0..) {
         text += &format!(
@@ -235,7 +236,7 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
          `node` and `gateway` on the hosts, and run `tenfour admin lay-groups` once on one of them.",
         dir.display()
     ));
-    warn_if_small(&disks_per_node, replica_count);
+    warn_if_low_fault_tolerance(&disks_per_node, replica_count);
     if *json {
         let files = [
             config_file,
@@ -248,8 +249,8 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
     Ok(())
 }
 
-/// Expands the ranges in a list of names.
-fn expand_all(patterns: &[String]) -> Result<Vec<String>> {
+/// Expands ranges such as `{1...14}` in a list of names.
+fn expand_name_patterns(patterns: &[String]) -> Result<Vec<String>> {
     let expand = |pattern: &String| {
         ensure!(
             !pattern.trim().is_empty(),
@@ -264,7 +265,7 @@ fn expand_all(patterns: &[String]) -> Result<Vec<String>> {
         .concat())
 }
 
-fn warn_if_small(disks_per_node: &[usize], replica_count: usize) {
+fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
     // A file that describes no nodes needs no warning about fault tolerance.
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
@@ -326,47 +327,48 @@ fn reject_port_conflicts(listeners: &[HostPort]) -> Result<()> {
         HostPort::Name(name) => name.port(),
     };
     for (position, address) in listeners.iter().enumerate() {
-        let conflicts = |other: &&HostPort| {
+        let conflicts_with_address = |other: &&HostPort| {
             port(other) == port(address)
                 && port(address) != 0
                 && (*other == address || is_wildcard(other) || is_wildcard(address))
         };
-        if let Some(other) = listeners.iter().take(position).find(conflicts) {
+        if let Some(other) = listeners.iter().take(position).find(conflicts_with_address) {
             bail!("{other} and {address} use the same port");
         }
     }
     Ok(())
 }
 
-/// Validates the options that `load` returns for each process, and what must hold between them.
+/// Validates the options that `load` returns for each process. Also checks for duplicate ids and
+/// port conflicts between processes.
 fn validate_hosts(
     shared_config: &SharedConfig,
     load: impl Fn(&Host, &'static str) -> Result<Table>,
 ) -> Result<Vec<Process>> {
-    let (mut processes, mut id_owners) = (Vec::new(), BTreeMap::new());
+    let (mut processes, mut host_by_id) = (Vec::new(), BTreeMap::new());
     for host in &shared_config.hosts {
         let mut listeners = Vec::new();
         for role in host.roles() {
             let options = load(host, role)?;
             let file = parse_options(role, options.clone())?;
             file.validate_options()
-                .with_context(|| format!("the {role} of {}", host.name))?;
+                .with_context(|| format!("invalid {role} options for host {}", host.name))?;
             listeners.extend(file.tcp_listeners());
             let disks = options
                 .get("target")
                 .and_then(toml::Value::as_array)
                 .into_iter()
                 .flatten();
-            let fixed_disks = disks.filter(|disk| {
+            let disks_with_fixed_ids = disks.filter(|disk| {
                 disk.get("automatic_id").and_then(toml::Value::as_bool) != Some(true)
             });
-            let ids = fixed_disks
+            let ids = disks_with_fixed_ids
                 .map(|disk| ("disk", disk.get("id")))
                 .chain([(role, options.get("id"))]);
             for (kind, id) in ids.filter_map(|(kind, id)| Some((kind, id?.as_integer()?))) {
-                if let Some(other_host) = id_owners.insert((kind, id), &host.name) {
+                if let Some(other_host) = host_by_id.insert((kind, id), &host.name) {
                     let hint = if kind == "disk" {
-                        ": remove `disk_ids`, and the nodes choose the ids"
+                        ": remove `disk_ids` to let the nodes choose the ids"
                     } else {
                         ""
                     };
@@ -391,12 +393,12 @@ fn check(arguments: &CheckArguments) -> Result<()> {
         json,
     } = arguments;
     let (table, context) = (config::read_table(file)?, || file.display().to_string());
-    let is_installed =
+    let is_in_system_config_dir =
         std::path::absolute(file)?.parent() == Path::new(config::SHARED_FILE).parent();
-    let is_local = *local || host.is_some();
-    let validate_here = |role, host: Option<&str>| {
+    let wants_local_checks = *local || host.is_some();
+    let validate_on_this_machine = |role, host: Option<&str>| {
         let result = parse_options(role, effective_options(role, file, host)?)?.validate_host(file);
-        result.with_context(|| format!("the {role} cannot start on this machine"))
+        result.with_context(|| format!("the {role} process cannot start on this machine"))
     };
     let processes = if SharedConfig::is_shared(&table) {
         let shared_config = SharedConfig::from_table(table)
@@ -412,7 +414,7 @@ fn check(arguments: &CheckArguments) -> Result<()> {
             .iter()
             .filter_map(|process| process.disks)
             .collect();
-        warn_if_small(
+        warn_if_low_fault_tolerance(
             &disks_per_node,
             processes
                 .iter()
@@ -424,11 +426,11 @@ fn check(arguments: &CheckArguments) -> Result<()> {
             || shared_config.this_host(),
             |name| shared_config.find_host(&name),
         ) {
-            Ok(host) if is_local || is_installed => host
+            Ok(host) if wants_local_checks || is_in_system_config_dir => host
                 .roles()
-                .try_for_each(|role| validate_here(role, Some(&host.name)))?,
-            Err(error) if is_local => return Err(error),
-            _ => notice(NOT_LOCAL_NOTE),
+                .try_for_each(|role| validate_on_this_machine(role, Some(&host.name)))?,
+            Err(error) if wants_local_checks => return Err(error),
+            _ => notice(LOCAL_CHECKS_SKIPPED_NOTICE),
         }
         processes
     } else {
@@ -441,10 +443,10 @@ fn check(arguments: &CheckArguments) -> Result<()> {
         let process_file = parse_options(role, options.clone())?;
         process_file.validate_options().with_context(context)?;
         reject_port_conflicts(&process_file.tcp_listeners()).with_context(context)?;
-        if is_local || is_installed {
-            validate_here(role, None)?;
+        if wants_local_checks || is_in_system_config_dir {
+            validate_on_this_machine(role, None)?;
         } else {
-            notice(NOT_LOCAL_NOTE);
+            notice(LOCAL_CHECKS_SKIPPED_NOTICE);
         }
         notice(&format!(
             "{} is a valid configuration for `tenfour {role}`",
@@ -544,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn check_rejects_what_would_stop_a_start() {
+    fn check_rejects_options_that_would_prevent_startup() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster.toml");
         for (node_options, gateway_options, expected) in [

@@ -1,17 +1,17 @@
-//! `tenfour completion`, `man` and `openapi`: descriptions that follow from the command line's
-//! definition.
+//! `tenfour completion`, `man` and `openapi`: generate shell completions, manual pages and the
+//! OpenAPI document from the command-line definition.
 
 use super::operation::openapi_paths;
 use anyhow::Result;
 use std::path::PathBuf;
 use tenfour_daemon::files::PathContext;
 
-/// The commands that describe the program.
+/// Subcommands that generate completions or documentation.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum GenerateCommand {
     /// Print a shell's completion script, as in: source <(tenfour completion bash)
     Completion {
-        /// The shell.
+        /// The shell to generate completions for.
         shell: clap_complete::Shell,
     },
     /// Write the manual pages of all commands.
@@ -23,7 +23,7 @@ pub enum GenerateCommand {
     Openapi,
 }
 
-/// Describes `program`.
+/// Generates the requested output from `program`, the definition of the whole command line.
 pub fn run(command: GenerateCommand, mut program: clap::Command) -> Result<()> {
     match command {
         GenerateCommand::Completion { shell } => {

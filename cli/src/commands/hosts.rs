@@ -9,12 +9,13 @@ use tenfour_placement::Node;
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint};
 use tenfour_types::NodeId;
 
-/// The names of the hosts in the configuration file for all hosts, and of those that joined.
+/// Host names by node id, from the shared configuration file and from the records of `tenfour
+/// join`.
 pub struct HostNames(BTreeMap<NodeId, String>);
 
 impl HostNames {
     pub fn load(session: &Session, config: &Config) -> Self {
-        let joined_name = |(id, section): (u32, String)| {
+        let parse_joined_host = |(id, section): (u32, String)| {
             let table: toml::Table = section.parse().ok()?;
             Some((
                 NodeId(id),
@@ -23,7 +24,7 @@ impl HostNames {
         };
         let mut names: BTreeMap<_, _> = host_sections(config)
             .into_iter()
-            .filter_map(joined_name)
+            .filter_map(parse_joined_host)
             .collect();
         let table = session.config_path().and_then(|path| read_table(path).ok());
         if let Some(Ok(shared_config)) = table.map(SharedConfig::from_table) {
@@ -36,9 +37,10 @@ impl HostNames {
         Self(names)
     }
 
-    /// Returns the name of a node's host, or else the name or address that the node registered.
+    /// Returns the name of a node's host. Falls back to the host name or IP address in the node's
+    /// registered endpoints.
     pub fn host_of(&self, id: NodeId, node: &Node) -> Option<String> {
-        let registered_host =
+        let host_of_endpoint =
             |text: &String| match text.parse::<AdvertisedEndpoint>().ok()?.endpoint {
                 Endpoint::TcpHost(name) | Endpoint::VerbsHost(name) => Some(name.name().to_owned()),
                 endpoint => endpoint.ip().map(|ip| ip.to_string()),
@@ -46,10 +48,10 @@ impl HostNames {
         self.0
             .get(&id)
             .cloned()
-            .or_else(|| node.endpoints.iter().find_map(registered_host))
+            .or_else(|| node.endpoints.iter().find_map(host_of_endpoint))
     }
 
-    /// Turns each `n3` in a sentence into `n3 on storage-3`.
+    /// Appends the host name to each node id in `sentence`: `n3` becomes `n3 on storage-3`.
     pub fn annotate(&self, sentence: &str) -> String {
         let is_separator = |character: char| " ,;:()".contains(character);
         let annotate_word = |part: &str| {

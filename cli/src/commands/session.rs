@@ -1,8 +1,9 @@
-//! What `status`, `top` and the `admin` commands run against: a way to reach the cluster, and a
+//! The execution context of `status`, `top` and the `admin` commands: access to the cluster, and a
 //! destination for their output.
 //!
 //! A command runs either in the operator's process, with the cluster key, or inside a gateway for a
-//! caller of the admin API. It must not print, or touch this machine, except through its session.
+//! caller of the admin API. A command must therefore print and access local resources only through
+//! its session.
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
@@ -28,14 +29,15 @@ use tokio::sync::OnceCell;
 
 /// Minimum interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Memory of a gateway that is started for one command: enough to copy several stripes at once.
+/// Buffer pool size of a temporary gateway started for one command: enough to copy several stripes
+/// at once.
 const POOL_BYTES: usize = 128 << 20;
 
-/// Like `println!`, to a session's output.
+/// Like `println!`, but writes to a session's output.
 macro_rules! outln {
     ($session:expr, $($arguments:tt)*) => { $session.print(format!($($arguments)*)) };
 }
-/// Like `eprintln!`, to a session's notices.
+/// Like `eprintln!`, but sends a notice through a session.
 macro_rules! noteln {
     ($session:expr, $($arguments:tt)*) => { $session.notice(format!($($arguments)*)) };
 }
@@ -49,11 +51,11 @@ pub enum Access {
     Gateway(Arc<CommandHost>, Caller),
 }
 
-/// The environment of a command. Clones share it.
+/// The execution context of a command. Clones share the same state.
 #[derive(Clone)]
-pub struct Session(Arc<Shared>);
+pub struct Session(Arc<SessionState>);
 
-struct Shared {
+struct SessionState {
     access: Access,
     metadata: OnceCell<Metadata>,
     sink: EventSink,
@@ -64,12 +66,12 @@ struct Shared {
 struct OutputState {
     lines: Vec<String>,
     has_result: bool,
-    last_progress: Option<Instant>,
+    last_progress_at: Option<Instant>,
 }
 
 impl Session {
     pub fn new(access: Access, sink: EventSink) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(SessionState {
             access,
             metadata: OnceCell::new(),
             sink,
@@ -92,31 +94,32 @@ impl Session {
         self.print(table::render(header, rows));
     }
 
-    /// Reports something that is not part of the output.
+    /// Sends a notice, which the CLI prints to standard error.
     pub fn notice(&self, text: impl Into<String>) {
         (self.0.sink)(Event::Notice(text.into()));
     }
 
-    /// Replaces the progress line, unless it was replaced a moment ago.
+    /// Updates the progress line, at most once per `PROGRESS_INTERVAL`.
     pub fn progress(&self, text: impl FnOnce() -> String) {
         let mut output = self.output();
         if output
-            .last_progress
+            .last_progress_at
             .is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL)
         {
-            output.last_progress = Some(Instant::now());
+            output.last_progress_at = Some(Instant::now());
             drop(output);
             (self.0.sink)(Event::Progress(text()));
         }
     }
 
-    /// Sets the output of `--json`. A command that does not call this gets its text, as `messages`.
+    /// Sets the output of `--json`. If a command does not call this, its JSON output lists its text
+    /// lines under `messages`.
     pub fn set_result(&self, result: Value) {
         self.output().has_result = true;
         (self.0.sink)(Event::Result(result));
     }
 
-    /// Ends a command's output, so that the session can run another.
+    /// Ends a command's output, so that the session can run another command.
     pub fn finish(&self, has_succeeded: bool) {
         let OutputState {
             lines, has_result, ..
@@ -126,7 +129,7 @@ impl Session {
         }
     }
 
-    /// Returns the caller's rights. Whoever has the cluster key has all.
+    /// Returns the caller's permissions. A caller with the cluster key has all permissions.
     pub fn caller(&self) -> Caller {
         match &self.0.access {
             Access::Direct(_) => Caller {
@@ -181,21 +184,27 @@ impl Session {
         self.0.metadata.get_or_try_init(open).await.cloned()
     }
 
-    /// Returns the master keys and key services of the gateway that runs the command, or else of
-    /// this host's gateway, whose master keys `master_key_file` replaces.
+    /// Returns the master keys and key services. Inside a gateway, they are that gateway's.
+    /// Otherwise they come from this host's gateway configuration, and `master_key_file` overrides
+    /// the master keys.
     pub fn keys_config(&self, master_key_file: Option<&Path>) -> Result<KeysConfig> {
         let cluster = match &self.0.access {
             Access::Direct(cluster) => cluster,
             Access::Gateway(host, _) => return Ok(host.keys.clone()),
         };
-        let local_path = || cluster.data.join("gateway-1").join("config.toml");
-        let mut keys = read_gateway_keys(&cluster.config.clone().unwrap_or_else(local_path))?;
+        let single_machine_config_path = || cluster.data.join("gateway-1").join("config.toml");
+        let mut keys = read_gateway_keys(
+            &cluster
+                .config
+                .clone()
+                .unwrap_or_else(single_machine_config_path),
+        )?;
         keys.master_key_file = master_key_file.map(Path::to_owned).or(keys.master_key_file);
         keys.config()
     }
 
-    /// Runs `work` with the gateway that runs the command, or else with one that is started for it
-    /// with this fabric and these keys.
+    /// Runs `work` with the gateway that executes the command. Outside a gateway, starts a
+    /// temporary one with `fabric` and `keys`.
     pub async fn with_gateway<T>(
         &self,
         fabric: Fabric,
@@ -223,8 +232,8 @@ impl Session {
         .await
     }
 
-    /// Returns the counters of the gateway that runs the command, or the sums of the gateways of
-    /// `tenfour up`.
+    /// Returns the counters of the gateway that runs the command, or the totals over all gateways
+    /// of a `tenfour up` cluster.
     pub async fn counters(&self) -> Result<Option<Counters>> {
         Ok(match (&self.0.access, self.local_dir()) {
             (Access::Gateway(host, _), _) => {
@@ -258,7 +267,8 @@ impl Session {
         }
     }
 
-    /// Reads a line from the operator. Through the admin API, fails and names `option` instead.
+    /// Prompts the operator for a line of input. The admin API cannot prompt, so there it fails
+    /// with an error that tells the caller to pass `option`.
     pub fn prompt(&self, question: &str, option: &str) -> Result<String> {
         if self.is_remote() {
             bail!("nothing was changed; to confirm, run the command again with {option}");

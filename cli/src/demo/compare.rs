@@ -86,10 +86,10 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
             .context("invalid object list")?;
     let client = object_list.client()?;
-    let next_index = std::sync::atomic::AtomicUsize::new(0);
+    let next_object_index = std::sync::atomic::AtomicUsize::new(0);
     let run_worker = async || -> Result<()> {
         loop {
-            let object_index = next_index.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let object_index = next_object_index.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let Some(object) = object_list.objects.get(object_index) else {
                 return Ok(());
             };

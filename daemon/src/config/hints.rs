@@ -1,14 +1,16 @@
-//! Adds the line, and the nearest valid name, to errors about a configuration file's options.
+//! Adds the line number and a spelling suggestion to errors about a configuration file's options.
 //!
-//! Options are validated after a shared file was expanded and the environment applied, when their
-//! positions are no longer known. The line is therefore found by the option's name.
+//! Options are validated after the shared file is expanded and environment overrides are applied.
+//! Their positions are lost by then, so the line is found by searching the file for the option's
+//! name.
 
 use anyhow::anyhow;
 use std::path::Path;
 
-/// Options of nodes that a shared file expands before the others are validated.
+/// Node options that are valid only in a shared file. They are expanded before validation, so serde
+/// does not list them as known fields.
 const DISK_OPTIONS: [&str; 3] = ["disks", "capacity", "disk_ids"];
-/// Jaro-Winkler similarity from which a name is suggested.
+/// Minimum Jaro-Winkler similarity for a name to be suggested.
 const SIMILARITY_MIN: f64 = 0.8;
 
 /// Rewrites an error about an option of the file at `path`. Returns other errors unchanged.
@@ -17,10 +19,10 @@ pub fn with_hints(error: anyhow::Error, path: &Path) -> anyhow::Error {
         return error;
     };
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    anyhow!(describe(&toml_error.to_string(), &text))
+    anyhow!(add_hints_to_message(&toml_error.to_string(), &text))
 }
 
-fn describe(message: &str, text: &str) -> String {
+fn add_hints_to_message(message: &str, text: &str) -> String {
     let message = message.trim_end();
     let (problem, option_path) = message.rsplit_once("\nin ").unwrap_or((message, ""));
     let mut quoted_names = problem.split('`').skip(1).step_by(2);
@@ -32,30 +34,36 @@ fn describe(message: &str, text: &str) -> String {
             known_names.extend(DISK_OPTIONS);
         }
         let similarity = |known: &str| strsim::jaro_winkler(name, known);
-        let nearest = known_names
+        let most_similar_name = known_names
             .iter()
             .max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-        let hint = match nearest.filter(|known| similarity(known) >= SIMILARITY_MIN) {
+        let hint = match most_similar_name.filter(|known| similarity(known) >= SIMILARITY_MIN) {
             Some(known) => format!("did you mean `{known}`?"),
-            None => format!("the options here are {}", known_names.join(", ")),
+            None => format!(
+                "the valid options in this section are {}",
+                known_names.join(", ")
+            ),
         };
-        return format!("{}unknown option `{name}`; {hint}", locate(name, text));
+        return format!(
+            "{}unknown option `{name}`; {hint}",
+            line_number_prefix(name, text)
+        );
     }
     match option_path.trim_matches('`').rsplit('.').next() {
         Some(name) if name.ends_with("_ms") && problem.starts_with("invalid type") => format!(
             "{}`{name}`: expected milliseconds without quotes or a unit, such as 3000",
-            locate(name, text)
+            line_number_prefix(name, text)
         ),
         Some(name) if !name.is_empty() && !problem.starts_with("missing field") => {
-            format!("{}`{name}`: {problem}", locate(name, text))
+            format!("{}`{name}`: {problem}", line_number_prefix(name, text))
         }
         _ => message.replace('\n', " "),
     }
 }
 
-/// Returns a prefix such as `line 7: ` for the lines that set `name`; empty if there are none, or
-/// too many to be of help.
-fn locate(name: &str, text: &str) -> String {
+/// Returns a prefix such as `line 7: ` for the lines that set `name`; the prefix is empty if no
+/// line or more than three lines set it.
+fn line_number_prefix(name: &str, text: &str) -> String {
     let sets_option = |line: &str| {
         let code = line.split('#').next().unwrap_or_default().trim();
         let keys = match code.strip_prefix('[') {
@@ -70,11 +78,11 @@ fn locate(name: &str, text: &str) -> String {
     let lines = (1..)
         .zip(super::strip_bom(text).lines())
         .filter(|(_, line)| sets_option(line));
-    let numbers: Vec<String> = lines
+    let line_numbers: Vec<String> = lines
         .map(|(number, _): (u32, _)| number.to_string())
         .collect();
-    match numbers.len() {
-        1..=3 => format!("line {}: ", numbers.join(" or ")),
+    match line_numbers.len() {
+        1..=3 => format!("line {}: ", line_numbers.join(" or ")),
         _ => String::new(),
     }
 }
@@ -100,7 +108,7 @@ mod tests {
     #[test]
     fn millisecond_options_explain_their_format() {
         let message = "invalid type: string \"10m\", expected u64\nin `node_out_after_ms`";
-        let error = super::describe(message, "node_out_after_ms = '10m'");
+        let error = super::add_hints_to_message(message, "node_out_after_ms = '10m'");
         assert!(error.contains("expected milliseconds"), "{error}");
     }
 

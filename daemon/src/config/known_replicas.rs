@@ -1,9 +1,10 @@
 //! Caches the last known addresses of the metadata replicas in a file next to the configuration
 //! file.
 //!
-//! The configured addresses are only seeds: a replacement replica may have an address that is in no
-//! configuration file. Once all configured replicas have been replaced, a starting process can find
-//! the new ones only through this cache. All processes and commands on a host share the cache.
+//! The configured addresses are only a starting point for discovery: a replacement replica may have
+//! an address that is in no configuration file. Once all configured replicas have been replaced, a
+//! starting process can find the new ones only through this cache. All processes and commands on a
+//! host share the cache.
 
 use super::ClusterSection;
 use crate::files::replace_private_text;

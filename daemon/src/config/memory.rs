@@ -1,17 +1,17 @@
-//! Sizes a gateway's cache by the memory that the process may use.
+//! Derives a gateway's cache size from the memory that the process may use.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use std::path::Path;
 use tenfour_report::units::ByteSize;
 
-/// `auto` gives the cache this fraction of the memory.
+/// With `auto`, the cache size is the usable memory divided by this number.
 const CACHE_DIVISOR: u64 = 8;
 
 /// Parses a cache size, which may be `auto`.
 pub fn parse_cache_size(text: &str) -> Result<ByteSize, String> {
     match text {
-        "auto" => Ok(ByteSize::mib((usable_bytes() / CACHE_DIVISOR) >> 20)),
+        "auto" => Ok(ByteSize::mib((usable_memory_bytes() / CACHE_DIVISOR) >> 20)),
         _ => text.parse().map_err(|error| format!("{error}, or `auto`")),
     }
 }
@@ -26,32 +26,36 @@ pub(super) fn deserialize_cache_size<'de, D: Deserializer<'de>>(
 }
 
 /// Returns the machine's memory, or the lowest limit of this process's cgroups if that is less.
-fn usable_bytes() -> u64 {
+fn usable_memory_bytes() -> u64 {
     let info = rustix::system::sysinfo();
     let machine_bytes = info.totalram.saturating_mul(info.mem_unit.into());
     let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limit(Path::new("/sys/fs/cgroup"), &cgroups)
+    cgroup_memory_limit(Path::new("/sys/fs/cgroup"), &cgroups)
         .map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
 /// Returns the lowest memory limit of the `cgroups` and their ancestors (cgroups(7), versions 1 and
 /// 2). In a container, only the root of the hierarchy may be visible.
-fn cgroup_limit(mount: &Path, cgroups: &str) -> Option<u64> {
-    let mut files = Vec::new();
+fn cgroup_memory_limit(mount: &Path, cgroups: &str) -> Option<u64> {
+    let mut limit_files = Vec::new();
     for line in cgroups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (root, names) = match fields.next() {
+        let (root, limit_file_names) = match fields.next() {
             Some("") => (mount.to_owned(), &["memory.max", "memory.high"][..]),
             Some("memory") => (mount.join("memory"), &["memory.limit_in_bytes"][..]),
             _ => continue,
         };
         let path = Path::new(fields.next().unwrap_or_default().trim_start_matches('/'));
         for cgroup in path.ancestors() {
-            files.extend(names.iter().map(|name| root.join(cgroup).join(name)));
+            limit_files.extend(
+                limit_file_names
+                    .iter()
+                    .map(|name| root.join(cgroup).join(name)),
+            );
         }
     }
     let read_limit = |file| std::fs::read_to_string(file).ok()?.trim().parse().ok();
-    files.into_iter().filter_map(read_limit).min()
+    limit_files.into_iter().filter_map(read_limit).min()
 }
 
 #[cfg(test)]
@@ -64,7 +68,7 @@ mod tests {
         assert_eq!(size("4GiB".into()), Some(ByteSize::mib(4096)));
         assert_eq!(size("lots".into()), None);
         let auto_bytes = size("auto".into()).unwrap().0;
-        assert!((1..usable_bytes() / 4).contains(&auto_bytes));
+        assert!((1..usable_memory_bytes() / 4).contains(&auto_bytes));
     }
 
     #[test]
@@ -80,7 +84,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        let limit = |cgroups| cgroup_limit(mount.path(), cgroups);
+        let limit = |cgroups| cgroup_memory_limit(mount.path(), cgroups);
         assert_eq!(limit("0::/pod/gateway\n"), Some(3000));
         assert_eq!(limit("3:cpu:/\n4:memory:/hidden\n"), Some(2000));
         assert_eq!(limit("0::/\n"), None);

@@ -82,8 +82,8 @@ pub struct ClusterSection {
         deserialize_with = "deserialize_service_level"
     )]
     pub rdma_service_level: Option<u8>,
-    /// Microseconds for which `shm` and `verbs` connections poll before they sleep. For processes
-    /// with dedicated cores; 0 by default.
+    /// Microseconds for which `shm` and `verbs` connections poll before they sleep. Intended for
+    /// processes with dedicated cores; 0 by default.
     #[serde(default, skip_serializing_if = "is_default")]
     pub busy_poll_us: u16,
 }

@@ -41,7 +41,7 @@ pub struct BundleRequest {
 pub struct JoinBundle {
     /// The text of `cluster.toml`.
     pub file: String,
-    /// The directory of `cluster.toml` on the replica's host. Paths in `file` that start with it
+    /// The directory of `cluster.toml` on the replica's host. Paths in `file` under this directory
     /// must be adjusted on the joining machine.
     #[serde(rename = "folder")]
     pub config_dir: PathBuf,

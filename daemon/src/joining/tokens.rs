@@ -46,19 +46,19 @@ pub fn document_update(token_id: u64, token: Option<&Token>) -> Result<(String, 
     ))
 }
 
-const REMEDY: &str = "create a new one with `tenfour admin token create`";
+const NEW_TOKEN_HINT: &str = "create a new one with `tenfour admin token create`";
 
 /// The reason for which a join token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTokenError {
-    /// The cluster has no such token.
-    #[error("the join token was revoked, or expired long ago: {}", REMEDY)]
+    /// The cluster has no record of the token.
+    #[error("the join token was revoked, or expired long ago: {}", NEW_TOKEN_HINT)]
     Unknown,
     /// The token expired at this time, in milliseconds since the Unix epoch.
-    #[error("the join token expired {} ago: {}", format_age_since(*.0), REMEDY)]
+    #[error("the join token expired {} ago: {}", format_age_since(*.0), NEW_TOKEN_HINT)]
     Expired(u64),
     /// The requested role is not among the token's roles.
-    #[error("the join token is valid for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
+    #[error("the join token is valid for {}, not for {}: {}", .1.join(", "), .0, NEW_TOKEN_HINT)]
     RoleNotAllowed(String, Vec<String>),
 }
 

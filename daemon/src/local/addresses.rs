@@ -19,8 +19,8 @@ pub fn free_addresses(count: usize, reserved_addresses: &[SocketAddr]) -> Result
     )
 }
 
-/// Returns `count` addresses, taken round-robin from `configured_hosts`. If that is empty, all of
-/// them are the loopback address.
+/// Returns `count` addresses, taken round-robin from `configured_hosts`. If `configured_hosts` is
+/// empty, returns `count` loopback addresses.
 pub fn assign_hosts_round_robin(configured_hosts: &[IpAddr], count: usize) -> Vec<IpAddr> {
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST)];
     let hosts = if configured_hosts.is_empty() {
@@ -44,11 +44,11 @@ pub fn find_free_addresses_on_hosts(
             .map(|_| SocketAddr::new(*host, rng.random_range(PORT_RANGE)))
             .filter(|address| !reserved_addresses.contains(address))
             .find_map(|address| TcpListener::bind(address).ok());
-        let (first_port, last_port) = (PORT_RANGE.start, PORT_RANGE.end);
+        let (range_start, range_end) = (PORT_RANGE.start, PORT_RANGE.end);
         listeners.push(listener.with_context(|| {
             format!(
                 "{host} is not an address of this machine, or has no free TCP port between \
-                 {first_port} and {last_port}"
+                 {range_start} and {range_end}"
             )
         })?);
     }

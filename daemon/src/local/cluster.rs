@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the plan (`cluster.toml`) is polled for added or removed nodes.
 const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The processes of a cluster, all children of this one.
+/// The processes of a single-machine cluster. They are children of the current process.
 pub struct LocalCluster {
     /// The cluster's directory layout.
     pub layout: Layout,
@@ -237,7 +237,7 @@ fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Pr
         ]
         .map(str::to_owned)
         .to_vec(),
-        // Never recreate meta-1's configuration at a restart. Its initial contents would let it
+        // Never recreate meta-1's configuration at a restart. The initial contents would let meta-1
         // bootstrap the cluster a second time.
         config_file: (name != "meta-1").then_some(config_path),
         log_path: layout.log_file(&name),
@@ -287,10 +287,10 @@ async fn wait_for_enough_nodes(
 
 /// Fails if one of `addresses` is in use, so that the conflict is reported before any of the
 /// cluster's processes starts.
-fn ensure_ports_free(addresses: &[SocketAddr], failure_text: &str, hint: &str) -> Result<()> {
+fn ensure_ports_free(addresses: &[SocketAddr], error_prefix: &str, hint: &str) -> Result<()> {
     for address in addresses {
         std::net::TcpListener::bind(address).with_context(|| {
-            format!("{failure_text} on {address}; stop the process that uses it, or {hint}")
+            format!("{error_prefix} on {address}; stop the process that uses it, or {hint}")
         })?;
     }
     Ok(())

@@ -33,7 +33,8 @@ impl FromStr for ConsoleListen {
 }
 
 /// Keeps other clusters that are starting on this machine from choosing the same port, until
-/// dropped. This covers the time between checking that the port is free and the gateway binding it.
+/// dropped. The reservation covers the time from the check that the port is free until the gateway
+/// binds it.
 #[derive(Debug)]
 pub struct PortReservation {
     _socket: UnixListener,
@@ -79,7 +80,7 @@ mod tests {
     fn address(listen: ConsoleListen, reserved_addresses: &[SocketAddr]) -> Option<SocketAddr> {
         listen
             .choose_address(reserved_addresses)
-            .map(|(socket_address, _claim)| socket_address)
+            .map(|(socket_address, _reservation)| socket_address)
     }
 
     #[test]

@@ -35,32 +35,32 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// Returns the master key file for the cluster in `root`. Uses the first that applies:
-/// `explicit_file`, the file used at the last start, or an existing `master.key` in `root`. If none
-/// applies but the environment supplies master keys, returns `None`. Otherwise creates
-/// `master.key`.
+/// Returns the master key file for the cluster in `root`. Uses the first of these that is
+/// available: `explicit_file`, the file used at the last start, or an existing `master.key` in
+/// `root`. If none is available but the environment supplies master keys, returns `None`. Otherwise
+/// creates `master.key`.
 pub fn resolve_master_key_file(
     root: &Path,
     explicit_file: Option<&Path>,
 ) -> Result<Option<PathBuf>> {
     let default_path = root.join("master.key");
-    let last_key_file = read_last_key_settings(root)
+    let previous_key_file = read_last_key_settings(root)
         .ok()
         .and_then(|keys| keys.master_key_file);
-    let external_file = explicit_file
+    let non_default_key_file = explicit_file
         .map(|explicit_file| canonicalize_in_root(root, explicit_file))
         .or_else(|| {
-            last_key_file
+            previous_key_file
                 .clone()
-                .filter(|last_key_file| *last_key_file != default_path)
+                .filter(|previous_key_file| *previous_key_file != default_path)
         });
-    let key_file = match external_file {
+    let key_file = match non_default_key_file {
         Some(key_file) => key_file,
         None if default_path.try_exists().with_path(&default_path)? => default_path,
         None if has_master_keys_in_environment()? => return load_master_keys(None).map(|_| None),
         None => {
             create_master_key(&default_path)?;
-            if last_key_file.is_some() {
+            if previous_key_file.is_some() {
                 notice(&format!(
                     "{0} was missing, so a new master key was generated: replace it with your \
                      copy of the old key, or encrypted objects will stay unreadable",
@@ -207,10 +207,10 @@ mod tests {
             create_master_key(&root.join("other.key")).unwrap();
         }
         create_master_key(&outside_key_file).unwrap();
-        let resolve_with_last_key_file = |last_key_file: &Path| {
+        let resolve_with_last_key_file = |previous_key_file: &Path| {
             let key_file = old_root.join("cluster.key");
             let text = format!(
-                "master_key_file = {last_key_file:?}\n[cluster]\nid = '5f'\nkey_file = \
+                "master_key_file = {previous_key_file:?}\n[cluster]\nid = '5f'\nkey_file = \
                  {key_file:?}\nmetadata = []\n"
             );
             fs::write(new_root.join("gateway-1/config.toml"), text).unwrap();

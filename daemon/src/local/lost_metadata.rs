@@ -1,6 +1,6 @@
-//! Safety checks for lost metadata. One prevents bootstrapping an empty cluster while nodes still
-//! hold shards. The other prevents restoring from a single replica while a majority of replicas is
-//! intact.
+//! Safety checks for lost metadata. One check prevents bootstrapping an empty cluster while nodes
+//! still hold shards. The other prevents restoring from a single replica while a majority of
+//! replicas is intact.
 
 use anyhow::{Result, bail};
 use std::path::Path;

@@ -43,10 +43,10 @@ impl StoppedCluster {
 
     /// Returns the id, address and data directory of each metadata replica.
     pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
-        let replica_info = |(replica_id, address): (u64, &SocketAddr)| {
+        let with_data_dir = |(replica_id, address): (u64, &SocketAddr)| {
             (replica_id, *address, meta_dir(&self.root, replica_id))
         };
-        (1..).zip(&self.plan.metadata).map(replica_info).collect()
+        (1..).zip(&self.plan.metadata).map(with_data_dir).collect()
     }
 
     /// Returns the directories of all disks.

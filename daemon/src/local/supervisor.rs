@@ -193,7 +193,7 @@ impl Supervisor {
     async fn run(self, mut control_receiver: mpsc::Receiver<ControlMessage>) {
         let mut backoff = RESTART_BACKOFF.0;
         loop {
-            let start_time = Instant::now();
+            let started_at = Instant::now();
             let cause = match self.launch() {
                 Ok((child, log_offset)) => {
                     self.watch(child, log_offset, &mut control_receiver).await
@@ -215,7 +215,7 @@ impl Supervisor {
                     self.spec.restart_on_exit
                 }
             };
-            backoff = if start_time.elapsed() > Duration::from_secs(60) {
+            backoff = if started_at.elapsed() > Duration::from_secs(60) {
                 RESTART_BACKOFF.0
             } else {
                 backoff
@@ -228,8 +228,7 @@ impl Supervisor {
         }
     }
 
-    /// Spawns the child. Also returns the length of its log file before the start, which is where
-    /// this run's output begins.
+    /// Spawns the child. Also returns the log file offset at which this run's output begins.
     fn launch(&self) -> Result<(Child, u64)> {
         if let Some((path, text)) = self.config_file.as_ref().filter(|(path, _)| !path.exists()) {
             path.parent()
@@ -247,7 +246,7 @@ impl Supervisor {
         let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
         let child = build_command(std::env::var_os(LAUNCHER_ENV_VAR), &self.spec.name, program)
             .args(&self.spec.arguments)
-            .envs(allocator_settings(&self.spec.arguments))
+            .envs(allocator_env_var(&self.spec.arguments))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log_file)
@@ -322,13 +321,15 @@ impl Supervisor {
     }
 }
 
-/// Keeps the heaps of nodes and metadata replicas on small pages, unless the environment decides.
-/// With transparent huge pages each of their threads takes 2 MiB or more, which for 17 processes is
-/// most of an idle cluster's memory. Gateways keep huge pages for their throughput.
-fn allocator_settings(arguments: &[String]) -> Option<(&'static str, &'static str)> {
-    const VARIABLE: &str = "MIMALLOC_ALLOW_THP";
+/// Returns the environment variable that disables transparent huge pages for nodes and metadata
+/// replicas, unless it is already set. With huge pages, each thread takes at least 2 MiB. Across 17
+/// processes, that is most of an idle cluster's memory. Gateways keep huge pages for their
+/// throughput.
+fn allocator_env_var(arguments: &[String]) -> Option<(&'static str, &'static str)> {
+    const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
     let is_gateway = arguments.first().is_some_and(|role| role == "gateway");
-    (!is_gateway && std::env::var_os(VARIABLE).is_none()).then_some((VARIABLE, "0"))
+    (!is_gateway && std::env::var_os(HUGE_PAGES_ENV_VAR).is_none())
+        .then_some((HUGE_PAGES_ENV_VAR, "0"))
 }
 
 fn build_command(launcher: Option<OsString>, name: &str, program: PathBuf) -> Command {

@@ -59,8 +59,8 @@ pub struct HostAssignment {
 struct ReplacedHost {
     host: Option<u32>,
     replica: Option<u64>,
-    /// Whether the replica's id differs from the id in `cluster.toml`, because the replica once
-    /// lost its data and rejoined under a new id.
+    /// Whether the replica's id differs from the id in `cluster.toml`, because the replica
+    /// previously lost its data and rejoined under a new id.
     is_renumbered: bool,
 }
 
@@ -99,12 +99,12 @@ pub fn assign(
     let mut joined_host_sections = host_sections(config);
     joined_host_sections.retain(|id, _| !used_ids.is_removed(*id));
     reject_duplicate_name(&joined_host_sections, used_ids, options)?;
-    let listed_ids: BTreeSet<u32> = SharedConfig::from_table(parse_table(base_config)?)
+    let ids_in_base_config: BTreeSet<u32> = SharedConfig::from_table(parse_table(base_config)?)
         .map_or_else(
             |_| BTreeSet::new(),
             |shared_config| shared_config.host_ids().collect(),
         );
-    joined_host_sections.retain(|id, _| !listed_ids.contains(id));
+    joined_host_sections.retain(|id, _| !ids_in_base_config.contains(id));
     // An interrupted join resumes with the same id.
     let resumed_entry = joined_host_sections
         .iter()
@@ -231,10 +231,10 @@ fn find_replaced_host(
     used_ids: &UsedIds,
     name_or_id: &str,
 ) -> Result<ReplacedHost> {
-    let is_named_host = |host: &&Host| {
+    let matches_name_or_id = |host: &&Host| {
         host.id.to_string() == name_or_id || host.name.eq_ignore_ascii_case(name_or_id)
     };
-    let Some(host) = shared_config.hosts.iter().find(is_named_host) else {
+    let Some(host) = shared_config.hosts.iter().find(matches_name_or_id) else {
         let replica_id = name_or_id
             .parse::<u64>()
             .ok()
@@ -313,7 +313,7 @@ fn build_host_section(
         let disks_option = (!disk_list.is_empty()).then(|| format!("disks = [{disk_list}]"));
         let capacity_option = options
             .capacity
-            // Unlike `Display`, the serialized form is exact.
+            // Use the serialized form, because `Display` rounds the size.
             .and_then(|capacity| Value::try_from(capacity).ok())
             .map(|capacity| format!("capacity = {capacity}"));
         let node_options = disks_option

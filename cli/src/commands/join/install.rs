@@ -75,9 +75,9 @@ pub fn check_no_conflicts(
     Ok(())
 }
 
-/// Creates the missing directories of a node's disks, after checking all of them.
+/// Checks all of a node's disks, then creates the disk directories that are missing.
 ///
-/// The command usually runs as root, so it could write into a mount point whose disk is not
+/// `tenfour join` usually runs as root, so it could write into a mount point whose disk is not
 /// mounted. To prevent this, a directory is created only if its parent is an active mount point or
 /// `config_dir`. Anywhere else, the operator has to create it.
 pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {

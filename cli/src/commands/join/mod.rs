@@ -38,8 +38,8 @@ pub struct JoinArguments {
     /// Address of any running metadata replica of the cluster.
     #[arg(value_name = "ADDRESS", value_parser = parse_replica_address)]
     address: HostPort,
-    /// The token printed by `tenfour admin token create`. Prefer the environment variable, which
-    /// `ps` does not show.
+    /// The token printed by `tenfour admin token create`. Prefer the environment variable, because
+    /// command-line arguments are visible in `ps`.
     #[arg(
         long,
         value_name = "TOKEN",

@@ -1,6 +1,7 @@
 //! Converts between a command's arguments and the JSON object that the admin API takes.
 //!
-//! The gateway turns the object back into a command line, so the same definitions validate both.
+//! The gateway turns the object back into a command line, so the same clap definitions validate
+//! local and remote commands.
 
 use super::definition::Operation;
 use anyhow::{Result, bail};
@@ -10,7 +11,7 @@ use serde_json::{Map, Value, json};
 use std::any::TypeId;
 use std::path::PathBuf;
 
-/// Arguments that the operator's process acts on itself.
+/// Arguments that the CLI handles locally and does not send to the gateway.
 const CLIENT_ARGUMENTS: [&str; 2] = ["once", "watch"];
 
 /// Returns the definitions of all operations.
@@ -18,21 +19,22 @@ pub(super) fn definitions() -> Command {
     ignore_environment(Operation::augment_subcommands(Command::new("tenfour")))
 }
 
-/// A gateway's environment must not supply a caller's arguments.
+/// Disables environment variable fallbacks, so that a gateway's own environment cannot supply
+/// arguments to a remote caller's command.
 fn ignore_environment(command: Command) -> Command {
     command
         .mut_args(|argument| argument.env(None))
         .mut_subcommands(ignore_environment)
 }
 
-/// Whether the argument concerns the machine on which the command runs. A caller must not make a
-/// gateway read its files.
-fn is_local(argument: &Arg) -> bool {
+/// Whether the argument refers to local resources: a path or the fabric. The admin API rejects
+/// these arguments, so that a caller cannot make a gateway read the gateway host's files.
+fn refers_to_local_resource(argument: &Arg) -> bool {
     argument.get_id() == "fabric"
         || argument.get_value_parser().type_id() == TypeId::of::<PathBuf>()
 }
 
-fn own_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+fn command_specific_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
     command.get_arguments().filter(|argument| {
         !argument.is_global_set() && !CLIENT_ARGUMENTS.contains(&argument.get_id().as_str())
     })
@@ -40,7 +42,7 @@ fn own_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
 
 /// Returns the arguments that the admin API accepts for a command.
 pub(super) fn api_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
-    own_arguments(command).filter(|argument| !is_local(argument))
+    command_specific_arguments(command).filter(|argument| !refers_to_local_resource(argument))
 }
 
 /// Returns the name of an argument's JSON field.
@@ -64,14 +66,14 @@ pub(super) fn is_list(argument: &Arg) -> bool {
 pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
     let definitions = definitions();
     let (mut command, mut names) = (&definitions, Vec::new());
-    while let Some((name, inner_matches)) = matches.subcommand()
-        && let Some(inner_command) = command.find_subcommand(name)
+    while let Some((name, subcommand_matches)) = matches.subcommand()
+        && let Some(selected_subcommand) = command.find_subcommand(name)
     {
-        (command, matches) = (inner_command, inner_matches);
+        (command, matches) = (selected_subcommand, subcommand_matches);
         names.push(name);
     }
     let mut fields = Map::new();
-    for argument in own_arguments(command) {
+    for argument in command_specific_arguments(command) {
         let id = argument.get_id().as_str();
         if matches!(
             matches.value_source(id),
@@ -79,7 +81,7 @@ pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, V
         ) {
             continue;
         }
-        if is_local(argument) {
+        if refers_to_local_resource(argument) {
             let option = argument.get_long().unwrap_or(id);
             bail!(
                 "--{option} cannot be used with --endpoint: the gateway uses its own configuration"
@@ -97,8 +99,8 @@ pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, V
     Ok((names.join("/"), fields))
 }
 
-/// Returns the command-line words for a command's JSON arguments. No value can be taken for an
-/// option.
+/// Returns the command-line words for a command's JSON arguments. Values are passed as
+/// `--name=value` or after `--`, so none can be mistaken for an option.
 pub(super) fn to_words(
     command: &Command,
     fields: &Map<String, Value>,
@@ -131,8 +133,8 @@ pub(super) fn to_words(
             match (argument.get_long(), &omitted_positional) {
                 (Some(long), _) => options.push(format!("--{long}={text}")),
                 (None, None) => positionals.push(text),
-                (None, Some(omitted)) => {
-                    return Err(format!("The argument {name:?} requires {omitted:?}."));
+                (None, Some(omitted_name)) => {
+                    return Err(format!("The argument {name:?} requires {omitted_name:?}."));
                 }
             }
         }

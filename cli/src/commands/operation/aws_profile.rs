@@ -1,4 +1,4 @@
-//! Finds credentials, an endpoint and trusted certificates where the AWS CLI does: in the
+//! Loads credentials, an endpoint and CA certificates from the same places as the AWS CLI: the
 //! environment, and in `~/.aws/credentials` and `~/.aws/config`.
 
 use anyhow::{Context, Result, bail};
@@ -21,23 +21,23 @@ pub(super) struct AwsSettings {
 
 impl AwsSettings {
     /// Loads the settings. As in the AWS CLI, keys in the environment take precedence over a
-    /// profile, unless that is given as an option.
+    /// profile's keys, unless the profile was selected with `--profile`.
     pub(super) fn load(
         profile_option: Option<&str>,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self> {
-        let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
+        let read_variable = |name: &str| environment(name).filter(|value| !value.is_empty());
         let profile = profile_option
             .map(str::to_owned)
-            .or_else(|| variable("AWS_PROFILE"));
+            .or_else(|| read_variable("AWS_PROFILE"));
         let profile = profile.unwrap_or_else(|| "default".to_owned());
         let mut options = BTreeMap::new();
         for (name, default_path) in [
             ("AWS_CONFIG_FILE", ".aws/config"),
             ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials"),
         ] {
-            let home_path = || Some(Path::new(&variable("HOME")?).join(default_path));
-            let Some(path) = variable(name).map(PathBuf::from).or_else(home_path) else {
+            let home_path = || Some(Path::new(&read_variable("HOME")?).join(default_path));
+            let Some(path) = read_variable(name).map(PathBuf::from).or_else(home_path) else {
                 continue;
             };
             match std::fs::read_to_string(&path) {
@@ -49,25 +49,26 @@ impl AwsSettings {
                 }
             }
         }
-        let option = |name: &str| options.get(&name.to_lowercase()).cloned();
-        let credentials_in = |source: &dyn Fn(&str) -> Option<String>| {
+        let read_option = |name: &str| options.get(&name.to_lowercase()).cloned();
+        let credentials_from = |source: &dyn Fn(&str) -> Option<String>| {
             Some(AwsCredentials {
                 access_key: source("AWS_ACCESS_KEY_ID")?,
                 secret_key: source("AWS_SECRET_ACCESS_KEY")?,
                 session_token: source("AWS_SESSION_TOKEN"),
             })
         };
-        // The keys of a profile with a role are only the means to assume that role.
-        let profile_credentials = credentials_in(&option).filter(|_| option("role_arn").is_none());
-        let endpoint_variable =
-            variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
+        // Ignore the keys of a profile with `role_arn`: they are meant only for assuming that role.
+        let profile_credentials =
+            credentials_from(&read_option).filter(|_| read_option("role_arn").is_none());
+        let endpoint_from_environment =
+            read_variable("AWS_ENDPOINT_URL_S3").or_else(|| read_variable("AWS_ENDPOINT_URL"));
         Ok(Self {
-            credentials: credentials_in(&variable)
+            credentials: credentials_from(&read_variable)
                 .filter(|_| profile_option.is_none())
                 .or(profile_credentials),
-            endpoint: endpoint_variable.or_else(|| option("endpoint_url")),
-            ca_bundle: variable("AWS_CA_BUNDLE")
-                .or_else(|| option("ca_bundle"))
+            endpoint: endpoint_from_environment.or_else(|| read_option("endpoint_url")),
+            ca_bundle: read_variable("AWS_CA_BUNDLE")
+                .or_else(|| read_option("ca_bundle"))
                 .map(PathBuf::from),
             profile,
         })
@@ -88,7 +89,8 @@ impl AwsSettings {
 
 /// Returns a profile's options, without those that are nested below a service such as `s3 =`.
 fn profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
-    let (mut options, mut is_in_profile, mut is_nested) = (BTreeMap::new(), false, false);
+    let (mut options, mut is_in_profile, mut is_in_service_subsection) =
+        (BTreeMap::new(), false, false);
     for line in text.trim_start_matches('\u{feff}').lines() {
         if let Some((header, _)) = line
             .trim()
@@ -96,12 +98,12 @@ fn profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
             .and_then(|rest| rest.split_once(']'))
         {
             is_in_profile = header.strip_prefix("profile ").unwrap_or(header).trim() == profile;
-            is_nested = false;
+            is_in_service_subsection = false;
         } else if let Some((name, value)) = line.split_once('=')
             && is_in_profile
-            && !(is_nested && line.starts_with([' ', '\t']))
+            && !(is_in_service_subsection && line.starts_with([' ', '\t']))
         {
-            is_nested = value.trim().is_empty();
+            is_in_service_subsection = value.trim().is_empty();
             options.insert(name.trim().to_lowercase(), value.trim().to_owned());
         }
     }
@@ -117,12 +119,12 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join(".aws");
         std::fs::create_dir(&dir).unwrap();
-        let keys = |name: &str| {
+        let profile_section = |name: &str| {
             format!("[{name}]\naws_access_key_id = {name}-key\naws_secret_access_key = s\n")
         };
         std::fs::write(
             dir.join("credentials"),
-            ["default", "ops", "role"].map(keys).concat(),
+            ["default", "ops", "role"].map(profile_section).concat(),
         )
         .unwrap();
         let config = "[profile ops]\nendpoint_url = http://a\ns3 =\n  endpoint_url = http://b\n[profile role]\nrole_arn = r\n";
@@ -145,11 +147,11 @@ mod tests {
             ("AWS_ACCESS_KEY_ID", "env-key"),
             ("AWS_SECRET_ACCESS_KEY", "s"),
         ];
-        let ops = ("ops-key".to_owned(), Some("http://a".to_owned()));
+        let ops_key_and_endpoint = ("ops-key".to_owned(), Some("http://a".to_owned()));
         assert_eq!(load(None, &[]), ("default-key".to_owned(), None));
-        assert_eq!(load(None, &[("AWS_PROFILE", "ops")]), ops);
+        assert_eq!(load(None, &[("AWS_PROFILE", "ops")]), ops_key_and_endpoint);
         assert_eq!(load(None, &environment_keys).0, "env-key");
-        assert_eq!(load(Some("ops"), &environment_keys), ops);
+        assert_eq!(load(Some("ops"), &environment_keys), ops_key_and_endpoint);
         assert_eq!(
             (load(Some("role"), &[]).0, load(Some("other"), &[]).0),
             (String::new(), String::new())

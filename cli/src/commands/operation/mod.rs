@@ -31,16 +31,18 @@ enum Runner {
     Remote(Box<RemoteCommand>),
 }
 
-/// Runs the operation, which was parsed from the program's `matches`.
+/// Runs the operation. `matches` is the parsed command line, which is forwarded if a gateway runs
+/// the operation.
 pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
     let terminal = Arc::new(Terminal::new(
         operation.connection().json,
         operation.is_stream(),
     ));
-    let result = run_repeatedly(&operation, matches, &terminal).await;
+    let result = run_once_or_repeatedly(&operation, matches, &terminal).await;
     terminal.clear_progress();
     match result {
-        // Monitoring systems read the reason from standard output, also if nothing was reached.
+        // Monitoring systems read the reason from standard output, so print it there even if the
+        // cluster was unreachable.
         Err(error) if operation.is_check() && !error.is::<CheckFailed>() => {
             let (line, result) = check::describe(&Err(error));
             terminal.show(Event::Output(line));
@@ -51,16 +53,16 @@ pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
     }
 }
 
-async fn run_repeatedly(
+async fn run_once_or_repeatedly(
     operation: &Operation,
     matches: &ArgMatches,
     terminal: &Arc<Terminal>,
 ) -> Result<()> {
     let runner = match select_cluster(operation)? {
-        Target::Endpoint(endpoint, settings) => {
+        ClusterRoute::Endpoint(endpoint, settings) => {
             Runner::Remote(Box::new(RemoteCommand::new(&endpoint, &settings, matches)?))
         }
-        Target::Cluster(cluster) => {
+        ClusterRoute::Cluster(cluster) => {
             let terminal = terminal.clone();
             let sink = Box::new(move |event| terminal.show(event));
             Runner::Local(Session::new(Access::Direct(cluster), sink))
@@ -85,14 +87,15 @@ async fn run_repeatedly(
     }
 }
 
-enum Target {
+enum ClusterRoute {
     Cluster(ClusterArguments),
     Endpoint(String, AwsSettings),
 }
 
-/// Options take precedence over a cluster on this machine, and that over an endpoint in the AWS
-/// environment, which may have been set only for S3 clients.
-fn select_cluster(operation: &Operation) -> Result<Target> {
+/// Selects the cluster to run against. The order of precedence is: command-line options, a cluster
+/// on this machine, then an endpoint in the AWS settings. That endpoint comes last because it may
+/// be meant only for S3 clients.
+fn select_cluster(operation: &Operation) -> Result<ClusterRoute> {
     let ConnectionArguments {
         cluster,
         endpoint,
@@ -110,20 +113,20 @@ fn select_cluster(operation: &Operation) -> Result<Target> {
                 "this command needs the cluster key, so it cannot run through --endpoint: run it on a host of the cluster"
             );
         }
-        return Ok(Target::Cluster(cluster.resolve()?));
+        return Ok(ClusterRoute::Cluster(cluster.resolve()?));
     }
     if let Some(cluster) = cluster.find().filter(|_| !has_remote_option) {
-        return Ok(Target::Cluster(cluster));
+        return Ok(ClusterRoute::Cluster(cluster));
     }
     let mut settings = AwsSettings::load(profile.as_deref(), |name| std::env::var(name).ok())?;
     settings.ca_bundle = ca_bundle.clone().or(settings.ca_bundle);
     match endpoint.clone().or(settings.endpoint.take()) {
-        Some(endpoint) => Ok(Target::Endpoint(endpoint, settings)),
+        Some(endpoint) => Ok(ClusterRoute::Endpoint(endpoint, settings)),
         None if has_remote_option => {
             bail!("no endpoint: pass --endpoint URL, or set `endpoint_url` in the profile")
         }
         None => match cluster.resolve() {
-            Ok(cluster) => Ok(Target::Cluster(cluster)),
+            Ok(cluster) => Ok(ClusterRoute::Cluster(cluster)),
             Err(error) => bail!("{error}; from any other machine, pass --endpoint URL"),
         },
     }

@@ -11,8 +11,7 @@ use tenfour_client::ClientError;
 use tenfour_client::admin::AdminClient;
 use tenfour_daemon::exit::CheckFailed;
 
-const INTERRUPTED: &str =
-    "the connection to the gateway ended before the command did; it may have taken effect";
+const CONNECTION_LOST_MESSAGE: &str = "the connection to the gateway closed before the command finished; the command may have taken effect";
 
 pub(super) struct RemoteCommand {
     client: AdminClient,
@@ -48,8 +47,8 @@ impl RemoteCommand {
             .client
             .post(&self.path, self.body.clone(), EVENT_STREAM)
             .await;
-        let mut lines = response.map_err(|error| self.describe(error))?;
-        while let Some(line) = lines.next_line().await.context(INTERRUPTED)? {
+        let mut lines = response.map_err(|error| self.to_operator_error(error))?;
+        while let Some(line) = lines.next_line().await.context(CONNECTION_LOST_MESSAGE)? {
             if line.is_empty() {
                 continue;
             }
@@ -68,10 +67,10 @@ impl RemoteCommand {
                 event => terminal.show(event),
             }
         }
-        bail!(INTERRUPTED)
+        bail!(CONNECTION_LOST_MESSAGE)
     }
 
-    fn describe(&self, error: ClientError) -> anyhow::Error {
+    fn to_operator_error(&self, error: ClientError) -> anyhow::Error {
         let ClientError::Status { status, text } = error else {
             return error.into();
         };

@@ -14,7 +14,8 @@ pub(super) struct Terminal {
     prints_json: bool,
     /// Whether each JSON value is printed as one line.
     is_stream: bool,
-    /// The screen is cleared only when the next output arrives, so that it is never blank.
+    /// Whether to clear the screen before the next output. Clearing is deferred until then, so that
+    /// the screen is never blank.
     is_screen_stale: AtomicBool,
     spinner: Mutex<Option<ProgressBar>>,
 }
@@ -71,7 +72,7 @@ impl Terminal {
     }
 }
 
-/// Replaces the control characters other than newlines, so that text cannot control the terminal.
+/// Replaces all control characters except newlines, to prevent terminal escape injection.
 pub(super) fn printable(text: &str) -> String {
     text.replace(
         |character: char| character.is_control() && character != '\n',

@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 
 /// First disk id of the range that the cluster assigns automatically.
-const FIRST_ASSIGNED_ID: u32 = 1_000_000;
+const FIRST_AUTO_ASSIGNED_ID: u32 = 1_000_000;
 /// First disk id of the range used for disks in a shared `cluster.toml`, whose ids are derived from
 /// their directory names.
 const FIRST_DIR_DERIVED_ID: u32 = 1000;
@@ -16,7 +16,7 @@ const FIRST_DIR_DERIVED_ID: u32 = 1000;
 pub struct UsedIds {
     nodes: BTreeSet<u32>,
     disks: BTreeSet<u32>,
-    is_complete: bool,
+    includes_removed_ids: bool,
 }
 
 impl UsedIds {
@@ -26,7 +26,7 @@ impl UsedIds {
         let mut used_ids = Self {
             nodes: map.nodes.keys().map(|node| node.0).collect(),
             disks: map.disks.keys().map(|disk_id| disk_id.0).collect(),
-            is_complete: true,
+            includes_removed_ids: true,
         };
         match metadata.cluster_query(ClusterQuery::RemovedIds).await {
             Ok(ClusterResponse::RemovedIds {
@@ -41,14 +41,14 @@ impl UsedIds {
             Ok(_) => bail!("unexpected response type from the metadata service"),
             // During an upgrade, this query is unavailable until the cluster feature level has been
             // raised.
-            Err(MetadataError::FeatureLevelTooLow { .. }) => used_ids.is_complete = false,
+            Err(MetadataError::FeatureLevelTooLow { .. }) => used_ids.includes_removed_ids = false,
             Err(error) => return Err(error.into()),
         }
         Ok(used_ids)
     }
 
     fn next_node_id(&self) -> Option<u32> {
-        self.is_complete
+        self.includes_removed_ids
             .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
     }
 
@@ -62,10 +62,10 @@ impl UsedIds {
                 .map_or(1, |max_id| max_id + 1)
         };
         let next_id = match next_unused_id_below(FIRST_DIR_DERIVED_ID) {
-            FIRST_DIR_DERIVED_ID => next_unused_id_below(FIRST_ASSIGNED_ID),
+            FIRST_DIR_DERIVED_ID => next_unused_id_below(FIRST_AUTO_ASSIGNED_ID),
             next_id => next_id,
         };
-        (self.is_complete && next_id < FIRST_ASSIGNED_ID).then_some(next_id)
+        (self.includes_removed_ids && next_id < FIRST_AUTO_ASSIGNED_ID).then_some(next_id)
     }
 
     /// Formats the next free ids. Returns `None` while the cluster is being upgraded.
@@ -88,7 +88,7 @@ mod tests {
     fn next_disk_id_given(used_disk_ids: &[u32]) -> Option<u32> {
         UsedIds {
             disks: used_disk_ids.iter().copied().collect(),
-            is_complete: true,
+            includes_removed_ids: true,
             ..UsedIds::default()
         }
         .next_disk_id()

@@ -13,7 +13,7 @@ const SAMPLE_DURATION: Duration = Duration::from_secs(5);
 /// Maximum number of threads listed, busiest first.
 const THREADS_MAX: usize = 200;
 /// Kernel files that describe the whole host.
-const STATE_FILES: [&str; 8] = [
+const KERNEL_STATE_FILES: [&str; 8] = [
     "/proc/version",
     "/proc/uptime",
     "/proc/loadavg",
@@ -29,7 +29,7 @@ type ThreadIdentity = (u32, u32, String, String);
 
 pub(super) fn read_kernel_state() -> String {
     let mut output = String::new();
-    for path in STATE_FILES {
+    for path in KERNEL_STATE_FILES {
         let text = fs::read_to_string(path).unwrap_or_else(|error| format!("{error}\n"));
         // Writing to a `String` cannot fail.
         let _ = writeln!(output, "== {path}\n{text}");

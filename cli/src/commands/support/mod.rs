@@ -1,8 +1,8 @@
 //! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status,
 //! metrics, and the CPU usage of this host's processes.
 //!
-//! Every part is limited in size or collection time, and unavailable parts are listed with the
-//! reason. No keys or object data are collected.
+//! Every part is limited in size or collection time. If a part is unavailable, the bundle records
+//! why. No keys or object data are collected.
 
 mod archive;
 mod host;
@@ -50,7 +50,7 @@ pub struct SupportArguments {
     json: bool,
 }
 
-/// The collected files, and the reasons for those that are missing.
+/// The collected files, and the reason why each missing file could not be collected.
 #[derive(Default)]
 struct Bundle {
     members: Vec<Member>,

@@ -1,8 +1,8 @@
 //! `tenfour top`: shows live activity: requests by operation, and the slowest requests, disks and
 //! metadata replicas.
 //!
-//! Node and replica metrics are available from any machine. Requests are those of this
-//! machine's gateways, or of the gateway that runs the command.
+//! Node and replica metrics are available from any machine. Request metrics cover only this
+//! machine's gateways, or the gateway that runs the command.
 
 mod rates;
 mod render;
@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep};
 
 /// Minimum sampling interval. Nodes report their disk metrics only twice a second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A measurement occupies one of a gateway's command slots for this long.
+/// Maximum sampling interval. A gateway runs a limited number of commands at once, and `top` counts
+/// as one for the whole interval.
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Options of `tenfour top`.

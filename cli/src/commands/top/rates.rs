@@ -8,7 +8,7 @@ use tenfour_types::{DiskId, NodeId};
 use tokio::time::Instant;
 
 /// Number of slowest requests to show.
-const REQUESTS_MAX: usize = 10;
+const SLOWEST_REQUESTS_MAX: usize = 10;
 /// A disk or replica is flagged as slow if its latency exceeds the median by this factor.
 const SLOW_FACTOR: f64 = 4.0;
 /// A disk or replica is flagged as slow only if its latency also exceeds the median by this many
@@ -98,7 +98,7 @@ impl Rates {
             .flat_map(|metrics| metrics.slowest.iter().cloned());
         let mut slowest_requests: Vec<_> = requests.collect();
         slowest_requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
-        slowest_requests.truncate(REQUESTS_MAX);
+        slowest_requests.truncate(SLOWEST_REQUESTS_MAX);
         Self {
             seconds: interval_seconds,
             gateways: later_sample.gateways.keys().cloned().collect(),
@@ -153,8 +153,8 @@ fn operation_rates(
     rates
 }
 
-/// Returns a counter's increase. If the counter decreased, a gateway restart reset it, so its
-/// current value is the increase.
+/// Returns a counter's increase. A decrease means that a gateway restart reset the counter, so the
+/// increase is then its current value.
 fn counter_delta(before: u64, after: u64) -> u64 {
     after.checked_sub(before).unwrap_or(after)
 }
@@ -400,7 +400,7 @@ mod tests {
             (11.0, 1.0, 11_000.0)
         );
         assert!(get_rate.first_byte_p99_seconds.unwrap() <= 0.0025);
-        assert_eq!(rates.slowest_requests.len(), REQUESTS_MAX);
+        assert_eq!(rates.slowest_requests.len(), SLOWEST_REQUESTS_MAX);
         assert!(
             Rates::between(&sample(0, start, &[]), &sample_at(2))
                 .operations

@@ -104,7 +104,7 @@ fn format_ms(seconds: Option<f64>) -> String {
     seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{:.1}", seconds * 1e3))
 }
 
-fn format_bytes(bytes_per_second: f64) -> String {
+fn format_byte_rate(bytes_per_second: f64) -> String {
     ByteSize(bytes_per_second as u64).to_string()
 }
 
@@ -116,8 +116,8 @@ fn operation_row(rate: &OperationRate) -> Vec<String> {
         format_ms(rate.first_byte_p50_seconds),
         format_ms(rate.first_byte_p99_seconds),
         format_ms(rate.p99_seconds),
-        format_bytes(rate.received_bytes_per_second),
-        format_bytes(rate.sent_bytes_per_second),
+        format_byte_rate(rate.received_bytes_per_second),
+        format_byte_rate(rate.sent_bytes_per_second),
     ]
 }
 

@@ -12,8 +12,8 @@ pub(super) const DISKS_PER_NODE: u32 = 1000;
 /// Appends one `[[target]]` section to a node's configuration for each directory in its `disks`
 /// option.
 ///
-/// An id in `disk_ids` is fixed. The node chooses all others, preferring the one that follows from
-/// the number in the directory's name, which earlier releases require.
+/// An id listed in `disk_ids` is fixed. The node chooses the ids of the other disks. It prefers the
+/// id derived from the number in the directory's name, because earlier releases require that id.
 pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
     let (disks, capacity, ids) = (
         config.remove("disks"),
@@ -39,9 +39,9 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
     let (mut disk_sections, mut used_ids) =
         (Vec::new(), BTreeSet::from_iter(ids.values().copied()));
     for dir in &dirs {
-        let id_from_name = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
+        let id_from_dir_name = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
         let fixed_id = ids.remove(dir);
-        let id = fixed_id.or_else(|| id_from_name().filter(|id| used_ids.insert(*id)));
+        let id = fixed_id.or_else(|| id_from_dir_name().filter(|id| used_ids.insert(*id)));
         let mut disk_section = Table::new();
         disk_section.extend(id.map(|id| ("id".to_owned(), Value::Integer(id.into()))));
         disk_section.insert(

@@ -254,9 +254,9 @@ impl SharedConfig {
                 .and_then(Value::as_str)
                 .map(str::to_owned)
         };
-        let host_listen = host.role_options.get("meta").and_then(listen_option);
+        let host_listen_address = host.role_options.get("meta").and_then(listen_option);
         let listen_address =
-            host_listen.or_else(|| self.role_defaults.get("meta").and_then(listen_option));
+            host_listen_address.or_else(|| self.role_defaults.get("meta").and_then(listen_option));
         let port = listen_address.and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         host.endpoint(port.unwrap_or(META_PORT))
     }
@@ -296,8 +296,8 @@ impl SharedConfig {
         cluster
     }
 
-    /// Finds this machine: by its host name or, in a file that names hosts by their IP addresses,
-    /// by an address that it has.
+    /// Finds this machine's entry by host name. If the file names hosts by IP address, falls back
+    /// to the entry whose address is local.
     pub fn this_host(&self) -> Result<&Host> {
         self.find_host(&hostname()).or_else(|error| {
             let mut local_hosts = self.hosts.iter().filter(|host| {
@@ -323,11 +323,15 @@ impl SharedConfig {
             .hosts
             .iter()
             .find(|host| host.name.eq_ignore_ascii_case(name));
-        let mut short_matches = self
+        let mut matches_without_domain = self
             .hosts
             .iter()
             .filter(|host| strip_domain(&host.name) == strip_domain(name));
-        match (exact_match, short_matches.next(), short_matches.next()) {
+        match (
+            exact_match,
+            matches_without_domain.next(),
+            matches_without_domain.next(),
+        ) {
             (Some(host), ..) | (None, Some(host), None) => Ok(host),
             _ => {
                 let known_names: Vec<&str> = self
@@ -498,8 +502,8 @@ impl HostSection {
     }
 }
 
-/// The error for a host that is not configured to run the requested role. This is not a fault, so
-/// the process should not be restarted.
+/// The host is not configured to run the requested role. This is not a failure, so the process
+/// should not be restarted.
 #[derive(Clone, Debug)]
 pub struct RoleNotOnHostError {
     host: String,

@@ -202,9 +202,9 @@ mod tests {
         let file = dir.path().join("cluster.toml");
         config::write_private(&file, &plan(0)).unwrap();
         chown(&file, Some(65_534), Some(65_534)).unwrap();
-        // `add_nodes` and `remove_node` must not follow symlinks that the cluster's user has
-        // planted.
-        let root_owned_file = dir.path().join("the superuser's");
+        // `add_nodes` and `remove_node` must not follow symlinks that the cluster's unprivileged
+        // user has created.
+        let root_owned_file = dir.path().join("root-owned");
         std::fs::write(&root_owned_file, "secret").unwrap();
         for name in ["cluster.new", "plan.lock"] {
             symlink(&root_owned_file, dir.path().join(name)).unwrap();
