@@ -3,7 +3,8 @@
 //!
 //! An unmounted mount point looks like any other empty directory. The checks therefore rely on what
 //! the host declares (`/etc/fstab`, systemd mount units), and on the convention that disks are
-//! mounted below `/mnt` or `/media`. The `root` parameters are `/`, except in tests.
+//! mounted below `/mnt` or `/media`. Functions with a `root` parameter read these files below that
+//! directory, which is `/` except in tests.
 
 use anyhow::{Result, bail};
 use std::fs;
@@ -68,8 +69,8 @@ pub fn find_mount<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
         .max_by_key(|mount| mount.mount_point.components().count())
 }
 
-/// Returns a mount point at or above `dir` that is declared but not mounted, and the file that
-/// declares it. `current_mount` is the file system that contains `dir` now.
+/// Finds a mount point at or above `dir` that is declared but not mounted. Returns it with the file
+/// that declares it. `current_mount` is the file system that contains `dir` now.
 pub fn find_missing_mount(
     root: &Path,
     dir: &Path,
@@ -111,7 +112,10 @@ pub fn find_missing_mount(
         .chain(unit_mounts)
         .filter(|(mount_point, _)| mount_point.starts_with('/'));
     let mut declared_mounts = absolute_mounts.map(|(mount_point, declaring_file)| {
-        (resolve(root, Path::new(&mount_point)), declaring_file)
+        (
+            resolve_symlinks(root, Path::new(&mount_point)),
+            declaring_file,
+        )
     });
     declared_mounts.find(|(mount_point, _)| {
         dir.starts_with(mount_point)
@@ -151,7 +155,7 @@ impl<'a> DirLocation<'a> {
     fn new(root: &'a Path, dir: &Path) -> Option<Self> {
         // Resolve the path before listing the mounts: accessing the path triggers automounts, which
         // the list must include.
-        let dir = resolve(root, &std::path::absolute(dir).ok()?);
+        let dir = resolve_symlinks(root, &std::path::absolute(dir).ok()?);
         let mount = find_mount(&read_mounts(root), &dir)?.clone();
         Some(Self { root, dir, mount })
     }
@@ -200,8 +204,8 @@ impl<'a> DirLocation<'a> {
             return false;
         };
         let depth = relative_path.components().count();
-        let mut candidates = self.dir.ancestors().take(depth).enumerate();
-        match candidates.find(|(_, path)| join_root(self.root, path).exists()) {
+        let mut ancestors_below_mount_parent = self.dir.ancestors().take(depth).enumerate();
+        match ancestors_below_mount_parent.find(|(_, path)| join_root(self.root, path).exists()) {
             None => depth > 0,
             Some((0, _)) if depth > 1 => false,
             Some((_, path)) => fs::read_dir(join_root(self.root, path))
@@ -215,7 +219,7 @@ fn join_root(root: &Path, path: &Path) -> PathBuf {
 }
 
 /// Resolves the symlinks in the existing part of an absolute path.
-fn resolve(root: &Path, path: &Path) -> PathBuf {
+fn resolve_symlinks(root: &Path, path: &Path) -> PathBuf {
     let resolved_path = path.ancestors().find_map(|ancestor| {
         let real_path = join_root(root, ancestor).canonicalize().ok()?;
         let real_path = Path::new("/").join(real_path.strip_prefix(root).ok()?);
@@ -291,20 +295,23 @@ mod tests {
                 .check_mounted()
                 .is_ok()
         };
-        let declared_dirs = [
+        let dirs_on_declared_mounts = [
             "/srv/disk-2",
             "/srv/disk-2/tenfour",
             "/link/tenfour",
             "/data/ssd/meta",
         ];
-        let conventional_dirs = [
+        let dirs_below_mount_parents = [
             "/mnt/disk-3",
             "/mnt/disk-3/tenfour",
             "/mnt/disks/4/tenfour",
             "/mnt/disk-9/tenfour",
             "/media/a",
         ];
-        for dir in declared_dirs.into_iter().chain(conventional_dirs) {
+        for dir in dirs_on_declared_mounts
+            .into_iter()
+            .chain(dirs_below_mount_parents)
+        {
             assert!(!is_accepted(dir), "{dir}");
         }
         let mounted_dirs = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];

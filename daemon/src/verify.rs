@@ -19,16 +19,17 @@ pub struct WidthSummary {
     pub stripes: usize,
     /// Stripes with all their shards durable and intact.
     pub full_width_stripes: usize,
-    /// Highest number of missing or damaged shards in any stripe. More than four make it unreadable.
+    /// Highest number of missing or damaged shards in any stripe. A stripe that lacks more than
+    /// four is unreadable.
     pub max_missing: usize,
 }
 
 impl WidthSummary {
-    fn add(&mut self, row: &StripeRow, intact_shards: usize) {
-        let missing_shards = row.shape().total_shards().saturating_sub(intact_shards);
+    fn add(&mut self, row: &StripeRow, intact_count: usize) {
+        let missing_count = row.shape().total_shards().saturating_sub(intact_count);
         self.stripes += 1;
-        self.full_width_stripes += usize::from(missing_shards == 0);
-        self.max_missing = self.max_missing.max(missing_shards);
+        self.full_width_stripes += usize::from(missing_count == 0);
+        self.max_missing = self.max_missing.max(missing_count);
     }
 }
 
@@ -64,23 +65,23 @@ async fn verify_rows(
 ) -> Result<()> {
     let mut rows = rows.to_vec();
     for is_last_pass in [false, true] {
-        let intact_shards = gateway.count_intact_shards(&rows).await;
+        let intact_counts = gateway.count_intact_shards(&rows).await;
         let (fully_intact_rows, degraded_rows): (Vec<_>, Vec<_>) = rows
             .into_iter()
-            .zip(intact_shards)
-            .partition(|(row, intact_shards)| *intact_shards == row.shape().total_shards());
-        // A shard may only seem to be missing: since the stripe's row was read, it may have been
-        // moved, or deleted with its object.
+            .zip(intact_counts)
+            .partition(|(row, intact_count)| *intact_count == row.shape().total_shards());
+        // A shard reported as missing may have been moved, or deleted with its object, after the
+        // stripe's row was read.
         let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
-        let (final_rows, rows_to_recheck): (Vec<_>, Vec<_>) =
-            degraded_rows.into_iter().partition(|(row, intact_shards)| {
-                is_last_pass || *intact_shards >= count_reachable_shards(&map, row)
+        let (confirmed_degraded_rows, rows_to_recheck): (Vec<_>, Vec<_>) =
+            degraded_rows.into_iter().partition(|(row, intact_count)| {
+                is_last_pass || *intact_count >= count_reachable_shards(&map, row)
             });
         fully_intact_rows
             .into_iter()
-            .chain(final_rows)
-            .for_each(|(row, intact_shards)| summary.add(&row, intact_shards));
+            .chain(confirmed_degraded_rows)
+            .for_each(|(row, intact_count)| summary.add(&row, intact_count));
         rows = rows_to_recheck.into_iter().map(|(row, _)| row).collect();
     }
     Ok(())
@@ -127,7 +128,7 @@ async fn refresh_rows(
             let IndexResponse::StripeStates(states) = response.response else {
                 bail!("unexpected response type from {group}")
             };
-            for ((row, intact_shards), state) in batch.iter().zip(states) {
+            for ((row, intact_count), state) in batch.iter().zip(states) {
                 match state {
                     StripeState::Referenced { group, overrides } => {
                         refreshed_rows.push((
@@ -136,11 +137,11 @@ async fn refresh_rows(
                                 overrides,
                                 ..row.clone()
                             },
-                            *intact_shards,
+                            *intact_count,
                         ));
                     }
                     StripeState::Undecided | StripeState::Garbage => {}
-                    StripeState::Unknown => refreshed_rows.push((row.clone(), *intact_shards)),
+                    StripeState::Unknown => refreshed_rows.push((row.clone(), *intact_count)),
                 }
             }
         }

@@ -81,7 +81,10 @@ fn data_survives_restart() {
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     block_on(async {
         let client = cluster.client(0, "kept");
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         for (key, pattern) in &objects {
             client.put(key, *pattern).await.expect(key);
         }
@@ -155,7 +158,10 @@ fn two_gateways_see_each_others_writes_immediately() {
     let cluster = TestCluster::start(&temp_dir, 2, &[]);
     block_on(async {
         let clients = [cluster.client(0, "shared"), cluster.client(1, "shared")];
-        clients[0].create_bucket().await.expect("bucket");
+        clients[0]
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         for round in 0..100u64 {
             let (writer, reader) = (
                 &clients[(round % 2) as usize],
@@ -256,12 +262,12 @@ fn unmodified_s3_clients_work() {
             "work",
         ])
         .output()
-        .expect("run the training libraries' checks");
+        .expect("failed to run s3_libraries.py");
     assert_success(&libraries_output);
     run_aws_s3(&["cp", "large", "s3://work/large"]);
     run_aws_s3(&["cp", "s3://work/large", "back"]);
     assert!(
-        std::fs::read(temp_dir.path().join("back")).expect("back")
+        std::fs::read(temp_dir.path().join("back")).expect("failed to read the downloaded file")
             == Pattern::new(9, 30 << 20).to_bytes()
     );
     run_aws_s3(&["sync", "files", "s3://work/files"]);
@@ -352,18 +358,18 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         assert_success(&output);
     }
     assert!(
-        std::fs::read(temp_dir.path().join("back")).expect("back")
+        std::fs::read(temp_dir.path().join("back")).expect("failed to read the downloaded file")
             == Pattern::new(1, 20 << 20).to_bytes()
     );
     // Also check with obstore. It uses rustls, which would reject the certificate if it were marked
     // as a CA certificate.
-    let read_script = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
+    let obstore_script = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
          options = {'root_certificate': Path('cert.pem').read_bytes()}; store = S3Store('work', \
          endpoint=sys.argv[1], region='us-east-1', client_options=options); assert \
          bytes(obstore.get(store, 'key').bytes()) == Path('sent').read_bytes()";
     let mut obstore_command = Command::new(python);
     obstore_command
-        .args(["-c", read_script, &endpoint])
+        .args(["-c", obstore_script, &endpoint])
         .current_dir(temp_dir.path());
     obstore_command.env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key);
     obstore_command.env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key);
@@ -527,13 +533,13 @@ fn interrupted_command_releases_its_lease() {
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let cluster_config =
         cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration");
-    let interrupted_command = with_internal_gateway(&cluster_config, Fabric::Auto, async |_| {
+    let command_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |_| {
         send_signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
     });
     assert_eq!(
-        block_on(interrupted_command)
-            .expect_err("the work never completes")
+        block_on(command_future)
+            .expect_err("the command should have been interrupted")
             .to_string(),
         "interrupted by a signal"
     );
@@ -542,7 +548,8 @@ fn interrupted_command_releases_its_lease() {
         .arg(&cluster.dir)
         .output();
     let status: serde_json::Value =
-        serde_json::from_slice(&status_output.expect("the status").stdout).expect("JSON");
+        serde_json::from_slice(&status_output.expect("failed to run tenfour status").stdout)
+            .expect("JSON");
     let leases = status["leases"].as_array().expect("leases");
     let lease_holders: Vec<_> = leases
         .iter()
@@ -573,7 +580,10 @@ fn exporter_reports_cluster_state() {
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let client = cluster.client(0, "measured");
     block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         client
             .put("object", Pattern::new(1, 11 << 20))
             .await
@@ -588,8 +598,15 @@ fn exporter_reports_cluster_state() {
         .spawn()
         .expect("failed to start the exporter");
     let mut stdout_lines = BufReader::new(exporter.stdout.take().expect("piped")).lines();
-    let first_line = stdout_lines.next().expect("a line").expect("text");
-    let address = first_line.split('/').nth(2).expect("an address").to_owned();
+    let first_line = stdout_lines
+        .next()
+        .expect("the exporter should print its URL")
+        .expect("failed to read the exporter's output");
+    let address = first_line
+        .split('/')
+        .nth(2)
+        .expect("the exporter's URL should contain an address")
+        .to_owned();
     let metric_value = |name: &str| {
         let page = http_get(&address, "/metrics");
         assert!(
@@ -602,7 +619,8 @@ fn exporter_reports_cluster_state() {
         value_text.map(|value| value.parse::<f64>().expect("a number"))
     };
     assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
-    // A shard that a slow node missed lowers the tolerance until repair has moved it.
+    // If a node was slow, its shard was written to another node. That lowers the fault tolerance
+    // until repair moves the shard back.
     let started = Instant::now();
     while metric_value("tenfour_nodes_that_may_be_lost") != Some(1.0) {
         assert!(
@@ -850,7 +868,10 @@ fn users_own_their_buckets() {
             .env("TENFOUR_USER_SECRET_KEY", "another-secret-of-root")
             .stdout(writer)
             .status();
-        assert_eq!(exit_status.expect("admin").code(), Some(141));
+        assert_eq!(
+            exit_status.expect("failed to run tenfour admin").code(),
+            Some(141)
+        );
         assert!(
             is_denied(old_root_client.get_bytes("key", None).await),
             "root's old secret must be rejected"

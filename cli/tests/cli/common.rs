@@ -32,8 +32,8 @@ pub struct TestCluster {
     _stdout: BufReader<ChildStdout>,
 }
 
-/// A temporary directory for one test. It holds the cluster lock while it exists, so that no other
-/// test in this binary starts a cluster meanwhile.
+/// A temporary directory for one test. This value holds `CLUSTER_LOCK` until dropped, so that no
+/// other test in this binary starts a cluster meanwhile.
 pub struct TestDirectory {
     _guard: MutexGuard<'static, ()>,
     dir: TempDir,
@@ -207,11 +207,11 @@ impl Drop for TestCluster {
                 .flatten()
             {
                 let text = std::fs::read_to_string(log_entry.path()).unwrap_or_default();
-                let tail: Vec<&str> = text.lines().rev().take(8).collect();
+                let last_lines: Vec<&str> = text.lines().rev().take(8).collect();
                 eprintln!(
                     "--- {}\n{}",
                     log_entry.path().display(),
-                    tail.into_iter().rev().collect::<Vec<_>>().join("\n")
+                    last_lines.into_iter().rev().collect::<Vec<_>>().join("\n")
                 );
             }
         }

@@ -54,17 +54,20 @@ fn transport_used_is_reported() {
             format!("http; fabric={expected_transport}")
         );
         let counters = &status(&cluster)["gateways"];
-        let counter = |name: String| counters[name].as_u64().expect("a counter");
+        let counter_value = |name: String| counters[name].as_u64().expect("a counter");
         assert!(
-            counter(format!("{expected_transport}_stored_shards")) >= 12,
+            counter_value(format!("{expected_transport}_stored_shards")) >= 12,
             "{counters}"
         );
         assert!(
-            counter(format!("{expected_transport}_fetched_bytes")) > 0
-                && counter("encode_times".to_owned()) > 0,
+            counter_value(format!("{expected_transport}_fetched_bytes")) > 0
+                && counter_value("encode_times".to_owned()) > 0,
             "{counters}"
         );
-        assert_eq!(counter(format!("{unused_transport}_stored_shards")), 0);
+        assert_eq!(
+            counter_value(format!("{unused_transport}_stored_shards")),
+            0
+        );
         cluster.stop();
     }
 }

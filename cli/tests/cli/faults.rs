@@ -54,7 +54,7 @@ impl CrashingGateway {
         let mut first_line = String::new();
         BufReader::new(child.stdout.take().expect("piped"))
             .read_line(&mut first_line)
-            .expect("a line");
+            .expect("failed to read the gateway's output");
         assert_eq!(first_line.trim(), "tenfour: ready");
         Self {
             child,
@@ -161,7 +161,10 @@ fn put_is_atomic_at_every_gateway_crash_point() {
     let cluster = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
         let client = cluster.client(0, "crash");
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         for (index, (failpoint, expected_version)) in crash_points().into_iter().enumerate() {
             let (replaced_key, created_key) =
                 (format!("replaced-{index}"), format!("created-{index}"));
@@ -200,7 +203,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 assert!(
                     expected_version == ExpectedVersion::Either
                         || (expected_version == ExpectedVersion::New) == is_new_version,
-                    "{failpoint}: {key}: is_new is {is_new_version}, but the expected version is \
+                    "{failpoint}: {key}: is_new_version is {is_new_version}, but the expected version is \
                      {expected_version:?}"
                 );
                 let listing = client.list(key, None, None).await.expect("list").objects;
@@ -223,7 +226,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                             old_listing
                         }
                         || may_still_commit && listing == new_listing,
-                    "{failpoint}: is_new is {is_new_version}, but the listing is {listing:?}"
+                    "{failpoint}: is_new_version is {is_new_version}, but the listing is {listing:?}"
                 );
             }
         }
@@ -284,12 +287,12 @@ fn flushes_of_all_shards_precede_the_response() {
     // to a substitute node.
     let cluster = TestCluster::start(&test_dir, 1, &["--timeout-scale", "10"]);
     let client = cluster.client(0, "flushed");
-    block_on(client.create_bucket()).expect("bucket");
+    block_on(client.create_bucket()).expect("failed to create the bucket");
     block_on(client.put("warm", Pattern::new(1, 5000))).expect("put");
     let node_pids = cluster.pids("node");
     assert_eq!(node_pids.len(), 14);
     for bytes in [1, 5000, 3 << 20] {
-        let shards =
+        let shard_count =
             Shape::cheapest(&(Shape::NARROWEST..=Shape::FULL), bytes as usize).total_shards();
         let log_path = test_dir.path().join("strace.log");
         let mut strace_command = Command::new("strace");
@@ -314,10 +317,10 @@ fn flushes_of_all_shards_precede_the_response() {
         strace.wait().expect("strace");
         let trace = std::fs::read_to_string(&log_path).expect("failed to read the strace log");
         let flushed_count = count_flushed_nodes(&trace, &node_pids, started_at, responded_at);
-        // A node without a shard may flush for reasons of its own.
+        // More nodes may flush than hold a shard, because of background work.
         assert!(
-            flushed_count >= shards,
-            "PUT of {bytes} bytes: expected 14 nodes to flush between {started_at} and {responded_at}:\n{trace}"
+            flushed_count >= shard_count,
+            "PUT of {bytes} bytes: expected {shard_count} nodes to flush between {started_at} and {responded_at}:\n{trace}"
         );
     }
 }
@@ -325,7 +328,7 @@ fn flushes_of_all_shards_precede_the_response() {
 fn unix_time_seconds() -> f64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
-        .expect("after 1970")
+        .expect("the clock should be after 1970")
         .as_secs_f64()
 }
 

@@ -1,5 +1,5 @@
 //! Fills disks of unequal size completely. Acknowledged objects must survive the loss of two nodes,
-//! and all status outputs must agree.
+//! and `tenfour status` and the metrics must agree on the cluster's health.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, http_get, send_signal, tenfour_binary,
@@ -18,7 +18,7 @@ const CLIENT_COUNT: u64 = 3;
 /// Upper bound on the objects that each client writes. The disks fill up before it is reached.
 const OBJECTS_PER_CLIENT_MAX: u64 = 400;
 /// A client stops writing once this many of its PUTs have been rejected for lack of space.
-const REJECTIONS_UNTIL_FULL: usize = 3;
+const REJECTIONS_PER_CLIENT_MAX: usize = 3;
 /// Delay after a rejected PUT. It is longer than the time for which a gateway remembers that a disk
 /// is full.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
@@ -58,7 +58,7 @@ async fn fill_cluster(client: S3, first_number: u64) -> Vec<u64> {
                     "{text}"
                 );
                 rejection_count += 1;
-                if rejection_count == REJECTIONS_UNTIL_FULL {
+                if rejection_count == REJECTIONS_PER_CLIENT_MAX {
                     return stored_numbers;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -100,7 +100,10 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let client = cluster.client(0, "brim");
     let started_at = Instant::now();
     let stored_numbers: Vec<u64> = block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         let fill_tasks: Vec<_> = (0..CLIENT_COUNT)
             .map(|first_number| tokio::spawn(fill_cluster(cluster.client(0, "brim"), first_number)))
             .collect();
@@ -188,8 +191,14 @@ fn assert_all_outputs_report_unreadable(cluster: &TestCluster, stopped_nodes: &[
             .expect("failed to start the exporter"),
     );
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let first_line = lines.next().expect("a line").expect("text");
-    let address = first_line.split('/').nth(2).expect("an address");
+    let first_line = lines
+        .next()
+        .expect("the exporter should print its URL")
+        .expect("failed to read the exporter's output");
+    let address = first_line
+        .split('/')
+        .nth(2)
+        .expect("the exporter's URL should contain an address");
     let pids = cluster.node_pids(stopped_nodes);
     send_signal(&pids, "-STOP");
     let started_at = Instant::now();

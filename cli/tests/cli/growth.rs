@@ -36,7 +36,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Result<String, Stri
         .arg("--data")
         .arg(&cluster.dir)
         .output()
-        .expect("tenfour");
+        .expect("failed to run tenfour");
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() {
         Ok(to_text(&output.stdout))
@@ -144,7 +144,10 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
     );
     let client = cluster.client(0, "growth");
     block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         for (key, pattern) in objects() {
             client.put(&key, pattern).await.expect(&key);
         }
@@ -221,7 +224,7 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
         drop(stop_guard);
     });
     eprintln!(
-        "{} PUTs and GETs meanwhile, none failed",
+        "{} rounds of PUT and GET ran during the changes, and none failed",
         completed_rounds.load(Ordering::Relaxed)
     );
     assert!(completed_rounds.load(Ordering::Relaxed) > 20);
@@ -273,7 +276,10 @@ fn metadata_replica_moves_to_another_machine() {
     let client = cluster.client(0, "moved");
     let (key, pattern) = objects().nth(2).expect("an object");
     block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         client
             .put(&key, pattern)
             .await
@@ -355,7 +361,7 @@ fn metadata_replica_moves_to_another_machine() {
     );
 }
 
-/// Stops the load on drop, even if the test fails.
+/// Stops the client load when dropped, so that the load thread exits even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -364,15 +370,15 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Returns the total size of the shards of an object that was stored alone, in one stripe, on
-/// three nodes.
+/// Returns the total size of an object's shards in a three-node cluster, assuming that the object
+/// has one stripe to itself.
 fn total_shard_bytes(object_bytes: u64) -> f64 {
-    let widest = Shape::new(8).expect("the shape on three nodes");
+    let widest_shape = Shape::new(8).expect("eight data shards should be a valid shape");
     let bytes = object_bytes as usize;
     let shape = match bytes {
         0 => return 0.0,
-        1..=0x4_0000 => Shape::cheapest(&(Shape::NARROWEST..=widest), bytes),
-        _ => widest,
+        1..=0x4_0000 => Shape::cheapest(&(Shape::NARROWEST..=widest_shape), bytes),
+        _ => widest_shape,
     };
     (shape.shard_bytes(bytes) * shape.total_shards()) as f64
 }

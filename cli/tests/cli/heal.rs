@@ -83,7 +83,10 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "healed");
     block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         for (key, pattern) in objects() {
             client.put(&key, pattern).await.expect(&key);
         }
@@ -134,7 +137,10 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
     let (body, node_dir) = (Pattern::new(5, 3 << 20), cluster.dir.join("node-05"));
     block_on(async {
         let client = cluster.client(0, "damaged");
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         client.put("before", body).await.expect("put");
     });
     cluster.stop();
@@ -195,7 +201,10 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
         }
     };
     block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         client.put("before", body).await.expect("put");
         let metadata = connect(
             &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
@@ -443,7 +452,10 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
     let client = cluster.client(0, "metadata");
     let body = Pattern::new(3, 70_000);
     block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         client.put("before", body).await.expect("put");
     });
     wipe(&cluster.dir.join("meta-2"));
@@ -483,8 +495,8 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
     send_signal(&stopped_pids, "-CONT");
 }
 
-/// Simulates bit rot by flipping a bit in every third block of a disk's segments. Returns the
-/// number of flips.
+/// Simulates bit rot by flipping a bit in every third 4 KiB block of a disk's segments, skipping
+/// all-zero blocks. Returns the number of flipped bits.
 fn corrupt_segments(dir: &Path) -> usize {
     let mut flip_count = 0;
     for entry in std::fs::read_dir(dir)
@@ -514,8 +526,8 @@ fn corrupt_segments(dir: &Path) -> usize {
     flip_count
 }
 
-/// Before feature level `VERIFY_AT_READER_LEVEL`, the node verifies the data that it serves. From that
-/// level on, the gateway does. This test covers both.
+/// Before feature level `VERIFY_AT_READER_LEVEL`, the node verifies the data that it serves. From
+/// that level on, the gateway verifies it. This test covers both levels.
 #[test]
 fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
     for feature_level in [VERIFY_AT_READER_LEVEL.0 - 1, Level::NEWEST.0] {
@@ -523,7 +535,10 @@ fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
         let cluster = TestCluster::start(&temp_dir, 1, &["--level", &feature_level.to_string()]);
         let (client, body) = (cluster.client(0, "rotten"), Pattern::new(1, 35 << 20));
         block_on(async {
-            client.create_bucket().await.expect("bucket");
+            client
+                .create_bucket()
+                .await
+                .expect("failed to create the bucket");
             client.put("object", body).await.expect("put");
         });
         for node in 2..=5 {
@@ -553,7 +568,10 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "scrubbed");
     block_on(async {
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         for (key, pattern) in objects() {
             client.put(&key, pattern).await.expect(&key);
         }
@@ -613,9 +631,9 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         .expect("a number");
     // Repair may rebuild more shards than the scrub found, because it also detects damage in the
     // shards that it reads from other nodes.
-    let repaired_count = rebuilt_shard_count(&status) - initial_rebuilt_count;
+    let rebuilt_count = rebuilt_shard_count(&status) - initial_rebuilt_count;
     assert!(
-        (21..=4 * stripe_count).contains(&repaired_count),
-        "only damaged shards should be rebuilt, but {repaired_count} were: {verify_output}"
+        (21..=4 * stripe_count).contains(&rebuilt_count),
+        "only damaged shards should be rebuilt, but {rebuilt_count} were: {verify_output}"
     );
 }

@@ -1,7 +1,7 @@
 //! Tests host names: processes that start before the names resolve, and hosts that change address.
 //!
-//! Each process runs with a test file mounted over `/etc/hosts`, and uses no other resolver.
-//! Mounting requires root.
+//! Each process runs with a test file mounted over `/etc/hosts`, and resolves names only through
+//! that file. Mounting requires root.
 
 use crate::common::{
     ChildGuard, TestDirectory, block_on, eventually, first_free_port, send_signal, tenfour_binary,
@@ -196,7 +196,7 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         .output()
         .expect("failed to run the command");
     assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
-    files.wait_for("it is ready", || {
+    files.wait_for("the gateway is ready", || {
         files.fetch_readiness().starts_with("HTTP/1.1 200")
     });
     let client = S3::new(

@@ -1,6 +1,6 @@
 //! Destroys the metadata replicas one after another, in a cluster where each host has its own
-//! configuration files. For each, a single `tenfour join` command brings in a replacement machine
-//! at a new address, and no file needs editing.
+//! configuration files. A single `tenfour join` command replaces each replica with a machine at a
+//! new address, without any file being edited.
 
 use crate::common::{ChildGuard, TestDirectory, block_on, eventually, send_signal, tenfour_binary};
 use std::collections::BTreeSet;
@@ -54,8 +54,9 @@ impl Hosts {
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
             let config_dir = hosts.config_dir(host);
             fs::create_dir(&config_dir).expect("failed to create the host's directory");
-            let write_file =
-                |name: &str, text: &str| fs::write(config_dir.join(name), text).expect("a file");
+            let write_file = |name: &str, text: &str| {
+                fs::write(config_dir.join(name), text).expect("failed to write the host's file")
+            };
             write_file(
                 "cluster.toml",
                 &CONFIG_TEMPLATE.replace("ETC", &config_dir.display().to_string()),
@@ -311,7 +312,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         (second_replica, "meta-2", "127.78.0.3", [3, 6, 7]),
         (third_replica, "3", "127.78.0.6", [6, 7, 8]),
     ];
-    for ((old_replica, lost_host, seed_address, voters), last_octet) in
+    for ((old_replica, lost_host, seed_address, expected_voter_ids), last_octet) in
         replacements.into_iter().zip(6..)
     {
         drop(old_replica);
@@ -329,8 +330,8 @@ fn all_replicas_are_replaced_without_editing_files() {
         assert_eq!(result["roles"], serde_json::json!(["meta"]));
         assert_eq!(result["config"], hosts.config_file(&host));
         new_replica_processes.push(hosts.start(&host, "meta"));
-        hosts.wait_for_voters(&voters);
-        hosts.wait_for_cached_replicas(&voters.map(|id| id as u32));
+        hosts.wait_for_voters(&expected_voter_ids);
+        hosts.wait_for_cached_replicas(&expected_voter_ids.map(|id| id as u32));
     }
     let store_config =
         read_table(Path::new(&hosts.config_file("store"))).expect("failed to read cluster.toml");

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-const CLUSTER: &str =
+const CLUSTER_SECTION: &str =
     "[cluster]\nid = '00000000000000000000000000000001'\nmetadata = ['127.0.0.1:1']\n";
 
 /// Runs a command that must fail, and returns its standard error.
@@ -27,7 +27,7 @@ fn io_errors_name_the_path() {
     let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
     let (key_file, regular_file) = (temp_path("cluster.key"), temp_path("a-file"));
     std::fs::write(&key_file, "5e".repeat(32)).expect("failed to write the cluster key");
-    std::fs::write(&regular_file, "").expect("a file");
+    std::fs::write(&regular_file, "").expect("failed to create the file");
     // Use a path below a regular file, which even root cannot open. Missing permissions would not
     // stop root.
     let invalid_path = format!("{regular_file}/below");
@@ -35,7 +35,7 @@ fn io_errors_name_the_path() {
         let config_path = temp_path(name);
         std::fs::write(
             &config_path,
-            format!("{options}\n{CLUSTER}key_file = '{key_file}'\n"),
+            format!("{options}\n{CLUSTER_SECTION}key_file = '{key_file}'\n"),
         )
         .expect("failed to write the configuration file");
         config_path
@@ -113,16 +113,22 @@ fn stderr_with_journal(log_path: &Path, journal_stream: &str) -> String {
 fn only_journal_output_has_priority_prefix() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let log_path = temp_dir.path().join("log");
-    let stat = File::create(&log_path)
+    let log_metadata = File::create(&log_path)
         .and_then(|log| log.metadata())
         .expect("failed to create the log");
-    let stderr = stderr_with_journal(&log_path, &format!("{}:{}", stat.dev(), stat.ino()));
+    let stderr = stderr_with_journal(
+        &log_path,
+        &format!("{}:{}", log_metadata.dev(), log_metadata.ino()),
+    );
     assert!(
         stderr.starts_with("<3>tenfour: failed to read /no/such/file"),
         "{stderr}"
     );
     // Simulate a child process that inherits the variable but has a different standard error.
-    let stderr = stderr_with_journal(&log_path, &format!("{}:{}", stat.dev(), stat.ino() + 1));
+    let stderr = stderr_with_journal(
+        &log_path,
+        &format!("{}:{}", log_metadata.dev(), log_metadata.ino() + 1),
+    );
     assert!(
         stderr.starts_with("tenfour: failed to read /no/such/file"),
         "{stderr}"
@@ -180,10 +186,11 @@ fn doctor_fails_on_fatal_findings() {
             .expect("the path should have a parent"),
     )
     .expect("failed to create the mock /proc directory");
-    std::fs::write(mountinfo_path, "28 1 254:0 / / rw - ext4 /dev/vda rw\n").expect("mounts");
+    std::fs::write(mountinfo_path, "28 1 254:0 / / rw - ext4 /dev/vda rw\n")
+        .expect("failed to write the mock mountinfo file");
     let disk_section = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'";
     let text = format!(
-        "id = 1\nlisten = ['127.0.0.1:9201']\n{disk_section}\n{CLUSTER}key_file = 'none'\n"
+        "id = 1\nlisten = ['127.0.0.1:9201']\n{disk_section}\n{CLUSTER_SECTION}key_file = 'none'\n"
     );
     std::fs::write(&config_path, text).expect("failed to write the configuration file");
     let run_doctor = |extra_args: &[&str]| {

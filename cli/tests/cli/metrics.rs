@@ -259,11 +259,14 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     });
 
     // One PUT stores 14 shards, and each span names its disk.
-    let mut disk_ids = BTreeSet::new();
-    while disk_ids.len() < 14 {
-        let trace_batch: Value =
-            serde_json::from_str(&trace_receiver.recv_timeout(TIMEOUT).expect("traces"))
-                .expect("JSON");
+    let mut traced_disk_ids = BTreeSet::new();
+    while traced_disk_ids.len() < 14 {
+        let trace_batch: Value = serde_json::from_str(
+            &trace_receiver
+                .recv_timeout(TIMEOUT)
+                .expect("timed out waiting for traces"),
+        )
+        .expect("JSON");
         let spans = trace_batch["resourceSpans"][0]["scopeSpans"][0]["spans"]
             .as_array()
             .expect("spans")
@@ -274,7 +277,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
                 .iter()
                 .find(|attribute| attribute["key"] == "tenfour.disk")
                 .expect("the span should name its disk");
-            disk_ids.insert(
+            traced_disk_ids.insert(
                 disk_attribute["value"]["intValue"]
                     .as_str()
                     .expect("a number")
@@ -294,8 +297,15 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
             .expect("failed to start the exporter"),
     );
     let mut stdout_lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let first_line = stdout_lines.next().expect("a line").expect("text");
-    let exporter_address = first_line.split('/').nth(2).expect("an address").to_owned();
+    let first_line = stdout_lines
+        .next()
+        .expect("the exporter should print its URL")
+        .expect("failed to read the exporter's output");
+    let exporter_address = first_line
+        .split('/')
+        .nth(2)
+        .expect("the exporter's URL should contain an address")
+        .to_owned();
     // Ignore `tenfour_event_target_failing`, which is exported only if an event target is
     // configured.
     let mut missing_metrics = referenced_metrics();
@@ -317,11 +327,11 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         missing_metrics.is_empty()
     });
     let page = http_get(&metrics_address, "/metrics");
-    let put_labels_and_count =
+    let put_series_suffix =
         "{gateway=\"another\",operation=\"PutObject\",status=\"2xx\",transport=\"http\"} 1";
     assert!(
         page.contains(&format!(
-            "tenfour_gateway_request_duration_seconds_count{put_labels_and_count}"
+            "tenfour_gateway_request_duration_seconds_count{put_series_suffix}"
         )),
         "{page}"
     );
@@ -372,14 +382,14 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     );
     assert_eq!(summary["files"][0]["name"], "version.txt");
     let file_listing = String::from_utf8(output.stderr).expect("text");
-    for member in [
+    for archive_member in [
         "status.json",
         "metrics.txt",
         "threads.txt",
         "configuration/gateway-1.toml",
         "logs/node-07.log",
     ] {
-        assert!(file_listing.contains(member), "{file_listing}");
+        assert!(file_listing.contains(archive_member), "{file_listing}");
     }
     let tar_output = Command::new("tar")
         .arg("-xzOf")

@@ -1,4 +1,4 @@
-//! A real MinIO server on loopback, as the other side of imports and replication.
+//! Runs a real MinIO server on loopback, as the remote store in import and replication tests.
 
 use crate::common::{ChildGuard, first_free_port, installed_tool};
 use std::fs::File;
@@ -12,13 +12,13 @@ use tenfour_client::S3;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A MinIO with one disk, which supports versioning and object lock. Dropping it kills the server
-/// and deletes its data.
+/// A MinIO server with one disk, which supports versioning and object lock. Dropping it kills the
+/// server and deletes its data.
 pub struct Minio {
     /// `http://127.0.0.1:PORT`; the same after a restart.
     pub endpoint: String,
     /// The directory with the programs `minio` and `mc`.
-    programs: PathBuf,
+    program_dir: PathBuf,
     // Declared before `dir`, so that the server is gone before its data is deleted.
     server: Option<ChildGuard>,
     dir: TempDir,
@@ -32,7 +32,7 @@ impl Minio {
     pub fn start() -> Option<Self> {
         let mut minio = Self {
             endpoint: format!("http://127.0.0.1:{}", first_free_port(1)),
-            programs: find_programs()?,
+            program_dir: find_program_dir()?,
             server: None,
             dir: tempfile::tempdir().expect("a temporary directory"),
         };
@@ -45,7 +45,8 @@ impl Minio {
         self.server = None;
     }
 
-    /// Starts the server on its port and data, and waits until it serves requests.
+    /// Starts the server with the same port and data directory as before, and waits until it serves
+    /// requests.
     pub fn restart(&mut self) {
         self.kill();
         let log_path = self.dir.path().join("minio.log");
@@ -58,7 +59,8 @@ impl Minio {
             .env("MINIO_BROWSER", "off")
             .env("MINIO_UPDATE", "off")
             .env("MINIO_CALLHOME_ENABLE", "off")
-            // Allows data on the root file system, and preallocates less memory.
+            // With this setting, MinIO accepts a data directory on the root file system and
+            // preallocates less memory.
             .env("MINIO_CI_CD", "on")
             .stdout(log.try_clone().expect("failed to share MinIO's log"))
             .stderr(log)
@@ -112,7 +114,7 @@ impl Minio {
 
     /// Returns a command that sees none of the developer's settings, credentials or proxies.
     fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(self.programs.join(program));
+        let mut command = Command::new(self.program_dir.join(program));
         command
             .current_dir(self.path())
             .env_clear()
@@ -126,22 +128,24 @@ impl Minio {
         self.endpoint.trim_start_matches("http://")
     }
 
-    /// MinIO accepts connections before it has loaded its buckets and users.
+    /// Queries the health endpoint, because MinIO accepts connections before it has loaded its
+    /// buckets and users.
     fn is_ready(&self) -> bool {
-        let health = || {
+        let fetch_health = || {
             let mut stream = TcpStream::connect(self.address())?;
             stream.set_read_timeout(Some(Duration::from_secs(5)))?;
             stream.write_all(b"GET /minio/health/cluster HTTP/1.0\r\nHost: minio\r\n\r\n")?;
             let mut response = String::new();
             stream.read_to_string(&mut response).map(|_| response)
         };
-        health().is_ok_and(|response| response.starts_with("HTTP/1.0 200"))
+        fetch_health().is_ok_and(|response| response.starts_with("HTTP/1.0 200"))
     }
 }
 
-/// Looks on the `PATH`, where `./check` puts its pinned versions first, and then under `target`.
-/// Both programs must be in one directory, because `mc` is also the name of Midnight Commander.
-fn find_programs() -> Option<PathBuf> {
+/// Finds the directory that holds `minio` and `mc`. Searches `PATH` first, where `./check` prepends
+/// its pinned versions, and then `target`. Both programs must be in one directory, because `mc` is
+/// also the name of Midnight Commander.
+fn find_program_dir() -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
         .find(|dir| dir.join("minio").is_file() && dir.join("mc").is_file())
         .or_else(|| installed_tool("minio/bin"))
@@ -164,6 +168,6 @@ fn minio_keeps_locked_versions_across_a_restart() {
     minio.restart();
     let versions = minio.mc(&["ls", "--versions", "minio/photos"]);
     assert_eq!(versions.lines().count(), 2, "{versions}");
-    let hold = minio.mc(&["legalhold", "info", "minio/photos/cat"]);
-    assert!(hold.contains("ON"), "{hold}");
+    let legal_hold_info = minio.mc(&["legalhold", "info", "minio/photos/cat"]);
+    assert!(legal_hold_info.contains("ON"), "{legal_hold_info}");
 }

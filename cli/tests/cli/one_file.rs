@@ -128,8 +128,8 @@ fn three_hosts_run_from_one_config_file() {
     let lay_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config_path_arg]);
     assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
     for output in [&config_new_output, &check_output, &lay_groups_output] {
-        let warning = String::from_utf8_lossy(&output.stderr);
-        assert!(!warning.contains(HOST_LOSS_WARNING), "{output:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!stderr.contains(HOST_LOSS_WARNING), "{output:?}");
     }
     let wrong_host_output = run_tenfour(&[
         "gateway",

@@ -221,17 +221,19 @@ fn gateways_drain_gracefully_and_release_leases() {
         gateway_config.drain = Period(Duration::from_secs(3600));
     });
     let mut child = ChildGuard(child);
-    let has_status = |status: &str, path: &str| {
+    let has_http_status = |status: &str, path: &str| {
         http_get(port, path).is_ok_and(|response| response.starts_with(status))
     };
-    wait_until("it is ready", || has_status("HTTP/1.1 200", "/-/ready"));
+    wait_until("the extra gateway is ready", || {
+        has_http_status("HTTP/1.1 200", "/-/ready")
+    });
     assert_eq!(gateway_names(), ["gateway-1", "another"]);
     send_signal(&[child.0.id()], "-TERM");
     wait_until("the gateway reports that it is not ready", || {
-        has_status("HTTP/1.1 503", "/-/ready")
+        has_http_status("HTTP/1.1 503", "/-/ready")
     });
     assert!(
-        has_status("HTTP/1.1 200", "/-/health") && has_status("HTTP/1.1 403", "/"),
+        has_http_status("HTTP/1.1 200", "/-/health") && has_http_status("HTTP/1.1 403", "/"),
         "the gateway should keep serving while draining"
     );
     send_signal(&[child.0.id()], "-TERM");
@@ -268,9 +270,11 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
         for key in keys {
             client.put(key, Pattern::new(1, 1)).await.expect("put");
         }
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("failed to connect to the metadata service");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
         let run_command = async |command| {
             metadata
                 .cluster_command(command)
@@ -364,13 +368,13 @@ fn command_errors_suggest_a_fix() {
         run_admin_bucket(&["create", "photos"]).0
             && run_admin_bucket(&["create", "hers", "--owner", "ALICE-2"]).0
     );
-    let (created, text) = run_admin_bucket(&["create", "photos"]);
+    let (is_created, text) = run_admin_bucket(&["create", "photos"]);
     assert!(
-        !created && text.contains("bucket photos already exists; it is owned by root"),
+        !is_created && text.contains("bucket photos already exists; it is owned by root"),
         "{text}"
     );
-    let (created, text) = run_admin_bucket(&["create", "other", "--owner", "nobody"]);
-    assert!(!created && text.contains("admin user list"), "{text}");
+    let (is_created, text) = run_admin_bucket(&["create", "other", "--owner", "nobody"]);
+    assert!(!is_created && text.contains("admin user list"), "{text}");
     block_on(cluster.client(0, "photos").put("k", Pattern::new(1, 1)))
         .expect("failed to store an object in the new bucket");
     let (succeeded, text) = run_admin_bucket(&["remove", "photos"]);
@@ -453,7 +457,11 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let gateway_pid = cluster.pids("gateway")[0];
     let coredump_filter = std::fs::read_to_string(format!("/proc/{gateway_pid}/coredump_filter"))
         .expect("failed to read the gateway's coredump_filter");
-    assert_eq!(coredump_filter.trim(), "00000010", "no memory is dumped");
+    assert_eq!(
+        coredump_filter.trim(),
+        "00000010",
+        "core dumps must exclude the process's memory"
+    );
 
     let run_kms = |arguments: &[&str]| {
         let output = run_tenfour(&cluster, &[&["admin", "kms"], arguments].concat());
@@ -689,8 +697,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         9
     );
 
-    // Change the master key. Resealing uses a file with both keys. Afterwards, only the gateway
-    // that has the new key can decrypt.
+    // Change the master key. `kms reseal` rewraps the encryption keys, and needs a file with both
+    // master keys. Afterwards, only the gateway that has the new key can decrypt.
     let both_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
     std::fs::write(&other_key_path, both_keys).expect("failed to write the key file");
     let other_key_path = other_key_path.to_str().expect("a path");

@@ -123,15 +123,15 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         let keys: Vec<String> = (0..2 * max_objects)
             .map(|number| format!("object-{number:03}"))
             .collect();
-        let puts = keys
+        let put_futures = keys
             .iter()
             .zip(clients.iter().cycle())
             .map(|(key, client)| try_put(client, key, object_bytes));
-        let put_results: Vec<bool> = join_all(puts).await;
+        let put_results: Vec<bool> = join_all(put_futures).await;
         let stored_count = put_results.iter().filter(|is_stored| **is_stored).count() as u64;
         assert_eq!(
             stored_count, max_objects,
-            "every object that fits is accepted, whatever its metadata group"
+            "every object that fits must be accepted, whichever metadata group stores it"
         );
         assert_eq!(
             bucket_usage(&cluster, "full"),
@@ -152,8 +152,8 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "an overwrite should free the quota used by the old version"
         );
 
-        // Deletes free quota immediately. The freed quota must be usable even by one large object,
-        // which needs all of it in a single metadata group.
+        // Deleting an object frees its quota immediately. The freed quota must be usable even by
+        // one large object, which needs all of it in a single metadata group.
         for key in keys
             .iter()
             .zip(&put_results)

@@ -118,8 +118,8 @@ fn assert_options_unchanged(
     }
 }
 
-/// `resolved.toml` holds what `tenfour config show` of release be64bb09 printed for each process in
-/// each cluster file. The ids, addresses and disks in it must not change.
+/// `resolved.toml` holds the output of `tenfour config show` in release be64bb09, for each process
+/// in each cluster file. The ids, addresses and disks in it must not change.
 #[test]
 fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
     let resolved_text = std::fs::read_to_string(released_path("be64bb09/resolved.toml"))

@@ -1,4 +1,5 @@
-//! Runs `remote.py`, whose hosts are namespaces. This requires root.
+//! Runs the scenarios in `remote.py`, which simulates hosts with Linux namespaces. This requires
+//! root.
 
 use crate::common::{TestDirectory, python_tool, tenfour_binary};
 use std::process::Command;

@@ -306,9 +306,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 "version {number}"
             );
         }
-        let marker_query = [("versionId", version_ids[2].as_str())];
+        let delete_marker_query = [("versionId", version_ids[2].as_str())];
         let delete_result = versioned_client
-            .ask("DELETE", Some("k"), &marker_query, &[], Bytes::new())
+            .ask("DELETE", Some("k"), &delete_marker_query, &[], Bytes::new())
             .await;
         delete_result.expect("failed to remove the delete marker");
         assert_eq!(
@@ -563,8 +563,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     let hosts = Hosts::new();
     let mut replicas = hosts.start_all("meta");
     let mut nodes = hosts.start_all("node");
-    let (groups_created, text) = hosts.admin(&["lay-groups"]);
-    assert!(groups_created, "{text}");
+    let (are_groups_created, text) = hosts.admin(&["lay-groups"]);
+    assert!(are_groups_created, "{text}");
     let _gateway = hosts.start("gateway", 3, "1.0");
     hosts.wait_for("gateway", 3, "tenfour: ready");
     let client = S3::new(
@@ -589,8 +589,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         eventually(async || client.create_bucket().await).await;
         put_object("old", 3).await;
     });
-    let (backed_up, text) = hosts.admin(&["backup-metadata"]);
-    assert!(backed_up, "{text}");
+    let (is_backed_up, text) = hosts.admin(&["backup-metadata"]);
+    assert!(is_backed_up, "{text}");
     // Lose two of the three replicas, and store an object between the two losses. The surviving
     // replica must have that object.
     drop(replicas.remove(0));
@@ -626,7 +626,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         assert_readable("newest", 5).await;
     });
 
-    // Lose all replicas. Restart two of the three nodes, since the other one cannot supply a backup alone.
+    // Lose all replicas. Restart two of the three nodes, so that they enter backup-only mode. The
+    // third node alone has too few shards to supply a backup.
     replicas.clear();
     for host in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}")))

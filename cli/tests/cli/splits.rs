@@ -42,8 +42,8 @@ fn status(cluster: &TestCluster) -> serde_json::Value {
 }
 
 fn pattern(number: u64) -> Pattern {
-    // Small objects share stripes, so a split leaves some stripes with objects in both metadata
-    // groups.
+    // Include small objects, which share stripes. After a split, some stripes then hold objects of
+    // both metadata groups.
     Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
 }
 
@@ -86,11 +86,11 @@ async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
 fn kill_leader(cluster: &TestCluster, group_id: u64) -> bool {
     let status = status(cluster);
     let groups = status["metadata_groups"].as_array().expect("groups");
-    let leader_json = groups
+    let leader_id_json = groups
         .iter()
         .find(|entry| entry["group_id"] == group_id)
         .map(|entry| &entry["leader_id"]);
-    let Some(leader_id) = leader_json.and_then(serde_json::Value::as_u64) else {
+    let Some(leader_id) = leader_id_json.and_then(serde_json::Value::as_u64) else {
         return false;
     };
     let pids = cluster.pids_by_name(&format!("meta-{leader_id}"));
@@ -184,9 +184,9 @@ fn group_move_survives_leader_kills() {
         output.contains("1, 2, 3") && output.contains("groups do not move automatically"),
         "{output}"
     );
-    let (is_started, error) = run_move_group(&["1", "--from", "1", "--to", "7"]);
+    let (has_started, error) = run_move_group(&["1", "--from", "1", "--to", "7"]);
     assert!(
-        !is_started && error.contains("there is no replica 7"),
+        !has_started && error.contains("there is no replica 7"),
         "{error}"
     );
 
@@ -199,9 +199,9 @@ fn group_move_survives_leader_kills() {
         std::thread::sleep(Duration::from_secs(2));
         // Move the group away, and back again.
         for (source_replica, destination_replica) in [("1", "9"), ("9", "1")] {
-            let (is_started, text) =
+            let (has_started, text) =
                 run_move_group(&["1", "--from", source_replica, "--to", destination_replica]);
-            assert!(is_started, "{text}");
+            assert!(has_started, "{text}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
                 let current_move = status(&cluster)["metadata_move"].clone();
@@ -268,11 +268,11 @@ fn group_split_survives_leader_kills() {
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         for (group, max_kills) in [(1, 3), (2, 0)] {
-            let (is_started, text) = run_tenfour(
+            let (has_started, text) = run_tenfour(
                 &cluster,
                 &["admin", "split-group", &group.to_string(), "--yes"],
             );
-            assert!(is_started, "{text}");
+            assert!(has_started, "{text}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
                 let current_split = status(&cluster)["metadata_split"]["current"].clone();

@@ -9,18 +9,18 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_ops::counters::{BucketMetrics, RequestMetrics};
 use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics};
 
-/// Exports histograms that were recorded elsewhere and arrive as snapshots.
+/// Encodes histogram snapshots, which other components recorded, as one Prometheus metric family.
 #[derive(Debug)]
 struct Histograms(Vec<(Labels, HistogramSnapshot)>);
 
 impl EncodeMetric for Histograms {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let bounds = BOUNDS_MICROS
+        let bounds_seconds = BOUNDS_MICROS
             .iter()
             .map(|micros| *micros as f64 / 1e6)
             .chain([f64::INFINITY]);
         for (labels, histogram) in &self.0 {
-            let buckets: Vec<(f64, u64)> = bounds.clone().zip(histogram.counts).collect();
+            let buckets: Vec<(f64, u64)> = bounds_seconds.clone().zip(histogram.counts).collect();
             let mut encoder = encoder.encode_family(labels)?;
             encoder.encode_histogram::<NoLabelSet>(
                 histogram.seconds(),
@@ -131,7 +131,7 @@ impl MetricsPage {
             "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
         let durations = series().map(|(labels, metrics)| (labels, metrics.times.clone()));
         self.add_histograms("gateway_bucket_request_duration_seconds", help, durations);
-        let counter_series = |read_field: fn(&BucketMetrics) -> u64| {
+        let per_bucket_values = |read_field: fn(&BucketMetrics) -> u64| {
             series()
                 .map(|(labels, metrics)| (labels, read_field(metrics) as f64))
                 .collect::<Vec<_>>()
@@ -140,19 +140,19 @@ impl MetricsPage {
         self.add_counters(
             "gateway_bucket_request_errors",
             help,
-            counter_series(|metrics| metrics.errors),
+            per_bucket_values(|metrics| metrics.errors),
         );
         let help = "Request body bytes received per bucket";
         self.add_counters(
             "gateway_bucket_request_received_bytes",
             help,
-            counter_series(|metrics| metrics.received),
+            per_bucket_values(|metrics| metrics.received),
         );
         let help = "Response body bytes sent per bucket";
         self.add_counters(
             "gateway_bucket_request_sent_bytes",
             help,
-            counter_series(|metrics| metrics.sent),
+            per_bucket_values(|metrics| metrics.sent),
         );
     }
 
@@ -172,7 +172,7 @@ impl MetricsPage {
                     )
                 })
         };
-        let histograms = |read_field: fn(&DiskMetrics) -> &HistogramSnapshot| {
+        let disk_histograms = |read_field: fn(&DiskMetrics) -> &HistogramSnapshot| {
             series()
                 .map(|(labels, disk)| (labels, read_field(disk).clone()))
                 .collect::<Vec<_>>()
@@ -181,16 +181,20 @@ impl MetricsPage {
         self.add_histograms(
             "target_write_seconds",
             help,
-            histograms(|disk| &disk.writes),
+            disk_histograms(|disk| &disk.writes),
         );
         let help = "Time a disk takes to flush a batch of shards";
         self.add_histograms(
             "target_flush_seconds",
             help,
-            histograms(|disk| &disk.flushes),
+            disk_histograms(|disk| &disk.flushes),
         );
         let help = "Time a disk takes to read a batch of shards";
-        self.add_histograms("target_read_seconds", help, histograms(|disk| &disk.reads));
+        self.add_histograms(
+            "target_read_seconds",
+            help,
+            disk_histograms(|disk| &disk.reads),
+        );
         let queue_depths = series().map(|(labels, disk)| (labels, disk.waiting as f64));
         self.add_gauges(
             "target_waiting",
@@ -280,14 +284,14 @@ mod tests {
                 &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"),
             )
         };
-        let get_labels = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
+        let get_object_labels = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
         assert_eq!(
-            metric_value("request_duration_seconds_count", get_labels),
+            metric_value("request_duration_seconds_count", get_object_labels),
             Some(1.0),
             "{page}"
         );
-        let bucket_count = |bound: &str| {
-            let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get_labels}");
+        let histogram_bucket_value = |bound: &str| {
+            let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get_object_labels}");
             find_metric_value(
                 &page,
                 &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"),
@@ -295,9 +299,9 @@ mod tests {
         };
         assert_eq!(
             (
-                bucket_count("0.0025"),
-                bucket_count("0.005"),
-                bucket_count("+Inf")
+                histogram_bucket_value("0.0025"),
+                histogram_bucket_value("0.005"),
+                histogram_bucket_value("+Inf")
             ),
             (Some(0.0), Some(1.0), Some(1.0)),
             "{page}"

@@ -63,9 +63,9 @@ fn check_caught_up(
             ..
         } = leader_status;
         let is_member = voters.contains(&replica_id) || learners.contains(&replica_id);
-        // Every replica must be a member of group 0, but need not be in the other groups. In any
-        // group, however, an unresponsive voter may be this replica's old id, from before it lost
-        // its data. The replica is then not ready until it has replaced that voter.
+        // Every replica must be a member of group 0, but need not be in the other groups. However,
+        // if this replica lost its data and rejoined under a new id, an unresponsive voter in any
+        // group may be its old id. The replica is then not ready until it has replaced that voter.
         if !voters.contains(&replica_id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {
@@ -90,10 +90,10 @@ fn check_caught_up(
                 .applied_index
                 .min(leader_status.applied_index)
         {
-            let lag = leader_status.applied_index - own_group_status.applied_index;
+            let lag_entries = leader_status.applied_index - own_group_status.applied_index;
             return Err(NotReadyReason::Behind {
                 group: group.0,
-                entries: lag,
+                entries: lag_entries,
             });
         }
     }

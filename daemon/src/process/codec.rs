@@ -21,7 +21,8 @@ pub fn check_available(name: &str) -> Result<()> {
     }
 }
 
-/// Opens the named codec. If `auto` finds a GPU, the GPU is used only after [`Encoder::calibrate`].
+/// Opens the named codec. With `auto`, a GPU is not used until [`Encoder::calibrate`] has
+/// benchmarked it.
 pub fn open(name: &str) -> Result<Encoder> {
     let best_cpu_codec = tenfour_erasure::best;
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
@@ -86,8 +87,8 @@ impl Encoder {
                 tracing::info!(
                     %gpu,
                     %costs,
-                    "encoding on the CPU and releasing the GPU: it was not cheaper than the CPU \
-                     for any operation"
+                    "encoding on the CPU and releasing the GPU: the benchmark showed no benefit \
+                     from the GPU for any operation"
                 );
             }
             Ok(costs) => {

@@ -55,8 +55,8 @@ pub fn config(
     )))
 }
 
-/// Serves the console, and records the history for its charts, until `shutdown` resolves. If its port is in use, it retries without
-/// affecting S3.
+/// Serves the console, and records the history for its charts, until `shutdown` resolves. If the
+/// console's port is in use, keeps retrying the bind; the S3 listener is not affected.
 pub async fn serve(
     gateway: &Gateway,
     config: Option<(HttpConfig, AdminConfig)>,
@@ -79,13 +79,13 @@ async fn listen(
 ) {
     let config = config.with_counters(gateway.counters());
     let mut shutdown = Box::pin(shutdown);
-    let mut has_logged = false;
+    let mut has_logged_bind_error = false;
     let listener = loop {
         match Server::bind(Arc::new(gateway.clone()), config.clone(), admin).await {
             Ok(listener) => break listener,
-            Err(error) if !has_logged => {
+            Err(error) if !has_logged_bind_error => {
                 tracing::error!("failed to serve the console: {error}; retrying every few seconds");
-                has_logged = true;
+                has_logged_bind_error = true;
             }
             Err(_) => {}
         }

@@ -1,11 +1,13 @@
-//! Detects how a gateway was deployed, so that the console's advice fits the cluster.
+//! Detects how a gateway was deployed, so that the console can suggest commands that suit this
+//! deployment.
 
 use crate::config::{SharedConfig, hostname, read_table};
 use std::env;
 use std::path::{Path, absolute};
 use tenfour_admin::Deployment;
 
-/// `is_supervised` says that the gateway exits with its parent, as those of `tenfour up` do.
+/// Detects the deployment type. `is_supervised` is set if the gateway exits with its parent
+/// process, as gateways started by `tenfour up` do.
 pub(super) fn detect(config_path: &Path, is_supervised: bool) -> Deployment {
     let path = absolute(config_path).unwrap_or_else(|_| config_path.to_owned());
     let cluster_dir = path.ancestors().nth(2);

@@ -1,8 +1,8 @@
-//! Chooses the ids of disks whose configuration leaves that to the node.
+//! Assigns ids to disks that have no fixed id in the node's configuration.
 //!
-//! A disk's superblock records its id, so only directories without one need a choice. Invariant:
-//! such a directory does not become a new disk while it could be the mount point of a disk that the
-//! cluster still counts on.
+//! A disk's superblock records its id, so an id must be chosen only for a directory without a
+//! superblock. Invariant: such a directory does not become a new disk while it could be the mount
+//! point of a known disk that is not marked lost.
 
 use crate::config::DiskSection;
 use anyhow::{Context, Result};
@@ -10,17 +10,18 @@ use std::collections::BTreeSet;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{DiskId, NodeId};
 
-/// The disks of node 7 get the ids 7001 to 7999.
+/// Size of each node's range of disk ids. For example, the disks of node 7 get the ids 7001 to
+/// 7999.
 const IDS_PER_NODE: u32 = 1000;
-/// The metadata service assigns the ids from here on.
-const ID_LIMIT: u32 = 1_000_000;
+/// Ids at or above this value are reserved for the metadata service to assign.
+const FIRST_RESERVED_ID: u32 = 1_000_000;
 
 /// What a disk's directory holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DirContents {
     /// A disk of this node.
     Disk(DiskId),
-    /// Nothing, on a mounted file system.
+    /// The directory is empty, and its file system is mounted.
     Empty,
     /// The directory is missing or unreadable, or holds something else.
     Unknown,
@@ -47,35 +48,36 @@ pub(super) fn assign_ids(
     for (id, (section, _)) in ids.iter_mut().zip(dirs).filter(|(id, _)| id.is_none()) {
         let preferred_id = DiskId(section.id);
         let is_lost = map.disks.contains_key(&preferred_id) && map.is_lost(preferred_id);
-        let is_foreign = map.node_of(preferred_id).is_some_and(|owner| owner != node);
-        if section.id != 0 && !is_lost && !is_foreign && taken_ids.insert(preferred_id) {
+        let belongs_to_other_node = map.node_of(preferred_id).is_some_and(|owner| owner != node);
+        if section.id != 0 && !is_lost && !belongs_to_other_node && taken_ids.insert(preferred_id) {
             *id = Some(preferred_id);
         }
     }
     let mut choose_id = |contents: DirContents| {
-        let absent_disks = || {
+        let unmatched_disk_ids = || {
             let own_disks = map.disks.iter().filter(|(_, disk)| disk.node == node);
             own_disks
                 .map(|(id, _)| *id)
                 .filter(|id| !taken_ids.contains(id))
         };
         let first_id = node.0.saturating_mul(IDS_PER_NODE).saturating_add(1);
-        let unused_id = || {
-            let mut candidates = (first_id..ID_LIMIT)
+        let find_unused_id = || {
+            let mut candidates = (first_id..FIRST_RESERVED_ID)
                 .take(IDS_PER_NODE as usize - 1)
                 .map(DiskId);
             candidates.find(|id| !taken_ids.contains(id) && !map.disks.contains_key(id))
         };
-        // A lost disk keeps its id, and so stays in `status`, until an empty directory replaces it.
-        let lost_id = || {
-            absent_disks()
+        // A missing or unreadable directory keeps the id of a lost disk, so that `tenfour status`
+        // still shows that disk. An empty directory is a replacement, and gets a new id.
+        let find_lost_id = || {
+            unmatched_disk_ids()
                 .next_back()
                 .filter(|_| contents != DirContents::Empty)
         };
-        let id = absent_disks()
+        let id = unmatched_disk_ids()
             .find(|id| !map.is_lost(*id))
-            .or_else(lost_id)
-            .or_else(unused_id)?;
+            .or_else(find_lost_id)
+            .or_else(find_unused_id)?;
         taken_ids.insert(id);
         Some(id)
     };
@@ -84,7 +86,7 @@ pub(super) fn assign_ids(
         .map(|(id, (section, contents))| {
             id.or_else(|| choose_id(*contents)).with_context(|| {
                 let dir = section.dir.display();
-                format!("no disk id is free for {dir}: give its [[target]] an unused `id`")
+                format!("no free disk id for {dir}: set an unused `id` in its [[target]] section")
             })
         })
         .collect()
@@ -96,7 +98,8 @@ mod tests {
     use super::*;
     use tenfour_placement::{Disk, DiskState};
 
-    /// `dirs` has each directory's preferred id, or 0.
+    /// Runs `assign_ids` for node 7. `dirs` holds each directory's preferred id (0 for none) and
+    /// its contents.
     fn ids(dirs: &[(u32, DirContents)], live_ids: &[u32], lost_ids: &[u32]) -> Vec<u32> {
         let mut map = ClusterMap::default();
         for (ids, state) in [(live_ids, DiskState::Up), (lost_ids, DiskState::Poisoned)] {
@@ -148,7 +151,7 @@ mod tests {
             assert_eq!(
                 ids(&dirs(Empty), &[7001, 7002], &[]),
                 [7001, 7002],
-                "it may not be mounted yet"
+                "an empty directory must keep the id of a live disk, which may not be mounted yet"
             );
             assert_eq!(ids(&dirs(Unknown), &[7001], &[7002]), [7001, 7002]);
             assert_eq!(ids(&dirs(Empty), &[7001], &[7002]), [7001, 7003]);
@@ -157,7 +160,7 @@ mod tests {
                 assert_eq!(
                     ids(&dirs(contents), &[7001, 7003], &[7002]),
                     [7001, 7003],
-                    "the replacement is awaited"
+                    "the directory must keep the id of the replacement disk, which may not be mounted yet"
                 );
             }
         }

@@ -57,10 +57,11 @@ impl ConfiguredDisk<'_> {
     /// it.
     pub fn needs_replacement(&self) -> bool {
         let dir = &self.section.dir;
-        let is_obstructed = || self.is_blocked_by_leftovers && has_leftovers(dir).unwrap_or(true);
+        let is_still_blocked =
+            || self.is_blocked_by_leftovers && has_leftovers(dir).unwrap_or(true);
         self.section.replace_lost
             && matches!(read_superblock_in(dir), Ok(None))
-            && !is_obstructed()
+            && !is_still_blocked()
             && require_mounted(dir).is_ok()
     }
 }
@@ -80,7 +81,7 @@ pub async fn resolve_configured_disks<'a>(
     let dirs: Vec<_> = file
         .disks
         .iter()
-        .map(|section| (section, inspect(section, cluster, NodeId(file.id))))
+        .map(|section| (section, inspect_dir(section, cluster, NodeId(file.id))))
         .collect();
     for (section, id) in file
         .disks
@@ -103,8 +104,9 @@ pub async fn resolve_configured_disks<'a>(
     }
 }
 
-/// Reads a directory, if the id of its disk depends on the contents.
-fn inspect(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirContents {
+/// Determines what a disk's directory holds. Returns `Unknown` without reading it if the disk has a
+/// fixed id.
+fn inspect_dir(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirContents {
     let dir = &section.dir;
     if !section.has_automatic_id() {
         return DirContents::Unknown;
@@ -115,7 +117,7 @@ fn inspect(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirConten
         }
         Ok(None)
             if dir.is_dir()
-                && has_leftovers(dir).is_ok_and(|found| !found)
+                && has_leftovers(dir).is_ok_and(|has_files| !has_files)
                 && require_mounted(dir).is_ok() =>
         {
             DirContents::Empty
@@ -124,8 +126,9 @@ fn inspect(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirConten
     }
 }
 
-/// Returns the capacity of the disk `id`. While a known disk is not mounted, its directory is on
-/// another file system, so the default is the size with which it last registered.
+/// Returns the capacity of the disk `id`. Without a configured capacity, this is normally the size
+/// of the directory's file system. If a known disk is not mounted, that is the wrong file system,
+/// so the disk's last registered capacity is used.
 fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
     match map.disks.get(&id) {
         Some(disk) if section.capacity.is_none() && !section.dir.join(SUPERBLOCK).exists() => {
@@ -150,20 +153,23 @@ pub(super) fn check_new_disk(section: &DiskSection) -> Result<()> {
 /// disk is not mounted, and that the directory is on the system disk. A directory that already has
 /// a superblock is always accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
-    let Some(size) = dir
+    let Some(filesystem_bytes) = dir
         .ancestors()
         .find_map(|ancestor| filesystem_size_bytes(ancestor).ok())
     else {
         return Ok(());
     };
-    // Allow 1/8 for file system overhead, as the configured capacity may be that of the raw disk.
-    // Skip the check for file systems that report a size of 0.
-    if size > 0 && capacity.0 / 8 * 7 > size && !dir.join(SUPERBLOCK).exists() {
+    // Allow 1/8 of the capacity for file system overhead, since the configured capacity may be that
+    // of the raw disk. Skip the check for file systems that report a size of 0.
+    if filesystem_bytes > 0
+        && capacity.0 / 8 * 7 > filesystem_bytes
+        && !dir.join(SUPERBLOCK).exists()
+    {
         bail!(
             "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or \
              lower the capacity, and restart the node",
             dir.display(),
-            ByteSize(size)
+            ByteSize(filesystem_bytes)
         );
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Detects that a node's `id` belongs to another machine, from which the configuration file was
-//! copied.
+//! Detects that a node's `id` belongs to another machine, typically because the configuration file
+//! was copied from there.
 //!
 //! The cluster would otherwise mistake this machine for the other one, find that machine's disks
 //! missing, and mark them lost.
@@ -44,7 +44,8 @@ pub async fn reject_duplicate_id(
     {
         return Ok(());
     }
-    // `tenfour up` may be restarted with other addresses of the same machine.
+    // `tenfour up` may be restarted with other addresses of the same machine. A registered address
+    // that can be bound here is local.
     let is_same_machine = registered_ips
         .iter()
         .any(|address| TcpListener::bind((*address, 0)).is_ok());
@@ -57,11 +58,11 @@ pub async fn reject_duplicate_id(
         }
         result => result.is_err(),
     };
-    let has_disks = map
+    let has_registered_disks = map
         .disks
         .values()
         .any(|disk| disk.node == node_id && disk.state != DiskState::Poisoned);
-    if has_disks
+    if has_registered_disks
         && node_config.disks.iter().any(would_create_disk)
         && !node_config.disks.iter().any(is_known_disk)
     {

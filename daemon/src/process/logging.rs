@@ -1,6 +1,6 @@
 //! Applies the logging options of a process's configuration file, at startup and on SIGHUP.
 //!
-//! No other option is reloaded until the next start.
+//! Changes to any other option take effect only at the next start.
 
 use super::ProcessArguments;
 use crate::config::{LogOptions, ProcessFile};

@@ -113,8 +113,8 @@ pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
     })
 }
 
-/// Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may stay
-/// set.
+/// Returns whether `bootstrap` is set and no marker file shows an earlier bootstrap. After the
+/// first bootstrap, `bootstrap` may stay set even though the credentials file was deleted.
 pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
     let markers = bootstrap_markers(config_path, &file.dir);
     file.bootstrap && !markers.iter().any(|marker| marker.exists())

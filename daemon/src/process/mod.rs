@@ -68,8 +68,8 @@ impl ProcessArguments {
     }
 }
 
-/// Creates a Tokio runtime with `worker_count` threads, and runs `body` on it.
-pub fn run(worker_count: usize, body: impl Future<Output = Result<()>>) -> Result<()> {
+/// Creates a Tokio runtime with `worker_count` threads, and runs `main_future` on it.
+pub fn run(worker_count: usize, main_future: impl Future<Output = Result<()>>) -> Result<()> {
     let mut builder = match worker_count {
         0 | 1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -78,7 +78,7 @@ pub fn run(worker_count: usize, body: impl Future<Output = Result<()>>) -> Resul
         .worker_threads(worker_count.max(1))
         .enable_all()
         .build()?;
-    let outcome = runtime.block_on(body);
+    let outcome = runtime.block_on(main_future);
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
     outcome
 }
@@ -106,8 +106,8 @@ fn raise_descriptor_limit(extra_descriptors: usize) {
     }
 }
 
-/// Tells the supervisor that this process is now serving requests. Write errors are ignored:
-/// without a supervisor, standard output may be a log file on a full disk.
+/// Tells the supervisor that this process is now serving requests. Write errors are ignored,
+/// because standard output may be a log file on a full disk if there is no supervisor.
 pub fn announce_ready() {
     let _ = writeln!(std::io::stdout(), "{READY_LINE}");
 }

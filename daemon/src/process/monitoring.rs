@@ -26,7 +26,7 @@ impl MonitoringEndpoints {
     pub(super) async fn open(file: &GatewayFile, gateway_name: String) -> Result<Self> {
         let counters_path = file.counters.as_deref();
         let metrics_listener = match &file.metrics {
-            Some(address) => Some(listen(address).await.with_context(|| {
+            Some(address) => Some(bind_metrics_listener(address).await.with_context(|| {
                 format!("failed to listen on {address} (the `metrics` option)")
             })?),
             None => None,
@@ -68,7 +68,7 @@ impl MonitoringEndpoints {
     }
 }
 
-async fn listen(address: &tenfour_types::HostPort) -> Result<TcpListener> {
+async fn bind_metrics_listener(address: &tenfour_types::HostPort) -> Result<TcpListener> {
     Ok(TcpListener::bind(listen_address(address)?).await?)
 }
 

@@ -65,7 +65,7 @@ impl Readiness {
         self.0.borrow().is_ok()
     }
 
-    /// Serves the endpoint, if an address is configured. Returns only if it cannot listen.
+    /// Serves the endpoint, if an address is configured. Returns only if binding the address fails.
     pub(super) async fn serve(&self, address: Option<&HostPort>) -> Result<Infallible> {
         if let Some(address) = address {
             let error_context =

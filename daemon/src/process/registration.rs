@@ -1,8 +1,8 @@
 //! Registers a running node's endpoints and disks with the cluster.
 //!
-//! A new disk is registered only once it is open: otherwise its empty directory would be mistaken
-//! for a lost disk. A node does not register while none of its disks is open, because registering
-//! marks the node as up.
+//! A new disk is registered only once it is open: otherwise the disk would be considered lost if
+//! its directory were still empty at the next start. A node does not register while none of its
+//! disks is open, because registering marks the node as up.
 
 use super::disks::ConfiguredDisk;
 use super::waiting::retry_until_response;
@@ -43,10 +43,10 @@ impl Registration {
         let is_known_or_open = |disk: &&ConfiguredDisk<'_>| {
             map.disks.contains_key(&disk.id) || node.disk(disk.id).is_some()
         };
-        let existing_disks: Vec<&ConfiguredDisk<'_>> =
+        let disks_to_register: Vec<&ConfiguredDisk<'_>> =
             disks.iter().filter(is_known_or_open).collect();
         let is_up_to_date = self.epoch.is_some()
-            && existing_disks
+            && disks_to_register
                 .iter()
                 .all(|disk| self.disk_ids.contains(&disk.id));
         if is_up_to_date || node.is_opening() {
@@ -56,7 +56,7 @@ impl Registration {
             node: NodeId(node_config.id),
             endpoints: advertised_endpoints(node.endpoints(), metadata.level()).await?,
             rack: node_config.rack.clone(),
-            disks: existing_disks
+            disks: disks_to_register
                 .iter()
                 .map(|disk| (disk.id, disk.weight()))
                 .collect(),
@@ -69,7 +69,7 @@ impl Registration {
             ),
             Err(error) => bail!("the cluster rejected this node's registration: {error}"),
         }
-        self.disk_ids = existing_disks.iter().map(|disk| disk.id).collect();
+        self.disk_ids = disks_to_register.iter().map(|disk| disk.id).collect();
         Ok(())
     }
 }

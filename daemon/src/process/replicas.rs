@@ -101,8 +101,8 @@ async fn replace_voter(
     {
         bail!("metadata group {} has no leader", group.group);
     }
-    // If groups can be moved between replicas, the old replica may be a mere learner that hosts
-    // only moved groups. It must be replaced in that case too.
+    // If groups can be moved between replicas, the old replica may be only a learner in group 0,
+    // hosting just the groups that were moved to it. It must be replaced in that case too.
     let can_move_groups = metadata.locations().await?.is_some();
     let has_old_replica = |group: &GroupStatus| {
         group.voters.contains(&old_replica_id)

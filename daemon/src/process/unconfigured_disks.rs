@@ -1,8 +1,8 @@
 //! Tracks disks that the cluster assigns to a node, but that the node's configuration no longer
 //! lists. These are typically lost disks whose replacements have new ids.
 //!
-//! Such disks are reported as lost only after the same timeout as missing disks. The configuration
-//! may simply be wrong, and a disk is never trusted again once it is lost.
+//! Such disks are reported as lost only after the timeout for missing disks. The delay lets an
+//! operator correct a wrong configuration, since a disk that is marked lost is never used again.
 
 use super::disks::ConfiguredDisk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +106,7 @@ impl UnconfiguredDisks {
 
     /// Returns an unhealthy status for each unconfigured disk, whether or not it is lost yet.
     pub fn statuses(&self) -> impl Iterator<Item = DiskStatus> {
-        let missing_status = |disk_id: &DiskId| DiskStatus {
+        let unhealthy_status = |disk_id: &DiskId| DiskStatus {
             disk: *disk_id,
             healthy: false,
             shards: 0,
@@ -114,7 +114,7 @@ impl UnconfiguredDisks {
             capacity_bytes: 0,
             flushes: 0,
         };
-        self.first_noticed_times.keys().map(missing_status)
+        self.first_noticed_times.keys().map(unhealthy_status)
     }
 }
 
@@ -201,7 +201,9 @@ mod tests {
             disks: BTreeMap::from([(DiskId(1_000_000), assigned_disk)]),
             ..ClusterMap::default()
         };
-        for (replace_lost, expected_lost) in [(true, vec![]), (false, vec![DiskId(1_000_000)])] {
+        for (replace_lost, expected_lost_disks) in
+            [(true, vec![]), (false, vec![DiskId(1_000_000)])]
+        {
             let (dir, capacity) = (temp_dir.path().join("unread"), ByteSize(128 << 20));
             let section = DiskSection {
                 id: 1,
@@ -219,7 +221,7 @@ mod tests {
             let covered_ids = configured_disk_ids(&disks, &node, &map);
             assert_eq!(
                 UnconfiguredDisks::new(NodeId(1), Duration::ZERO).lost_disks(&map, &covered_ids),
-                expected_lost
+                expected_lost_disks
             );
         }
         node.shutdown().await;

@@ -10,8 +10,8 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::{LogLimiter, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Initial and maximum backoff between connection attempts. All processes of a cluster may be
-/// waiting at once.
+/// Initial and maximum backoff between connection attempts. The backoff limits the load when all
+/// processes of a cluster are waiting at once.
 const CONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
 /// Initial and maximum backoff between retries of a metadata request.
 const REQUEST_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));

@@ -33,7 +33,7 @@ pub(super) async fn serve_backups_until<T>(
         };
         let start_result = tokio::select! {
             connect_result = connect_future.as_mut() => return connect_result,
-            started = delayed_start => started,
+            start_outcome = delayed_start => start_outcome,
         };
         match start_result {
             Ok(None) => {}

@@ -31,7 +31,8 @@ pub async fn read_totals(sockets: &[PathBuf]) -> Option<Counters> {
     totals
 }
 
-/// Returns the counters of each gateway that responds, with its socket's name.
+/// Returns the counters of each gateway that responds, labelled with its socket's file name without
+/// the extension.
 pub async fn read_per_gateway(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
     read_all(sockets.to_vec()).await
 }
@@ -103,15 +104,15 @@ const STAGES: [&str; 7] = [
 
 /// Returns the time spent in each stage between two readings, omitting stages that did not run.
 pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<StageUsage> {
-    let increase = |name: String| {
+    let counter_increase = |name: String| {
         let value_in = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
         value_in(new_counters).saturating_sub(value_in(old_counters))
     };
     let usage_for_stage = |name: &'static str| StageUsage {
         name,
-        count: increase(format!("{name}_times")),
-        busy_seconds: increase(format!("{name}_busy_nanos")) as f64 / 1e9,
-        wall_seconds: increase(format!("{name}_wall_nanos")) as f64 / 1e9,
+        count: counter_increase(format!("{name}_times")),
+        busy_seconds: counter_increase(format!("{name}_busy_nanos")) as f64 / 1e9,
+        wall_seconds: counter_increase(format!("{name}_wall_nanos")) as f64 / 1e9,
     };
     STAGES
         .into_iter()
@@ -123,8 +124,8 @@ pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<Stag
 /// Adds the increase between two readings to `sums`.
 pub fn add_delta(sums: &mut Counters, old_counters: &Counters, new_counters: &Counters) {
     for (name, value) in new_counters {
-        let increase = value.saturating_sub(old_counters.get(name).copied().unwrap_or(0));
-        *sums.entry(name.clone()).or_default() += increase;
+        let counter_increase = value.saturating_sub(old_counters.get(name).copied().unwrap_or(0));
+        *sums.entry(name.clone()).or_default() += counter_increase;
     }
 }
 

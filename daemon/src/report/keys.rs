@@ -26,8 +26,8 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the lines about encryption keys for `tenfour status`. Returns none if there are no keys
-/// and no gateway has a master key problem.
+/// Returns the lines about encryption keys for `tenfour status`. Returns no lines if there are no
+/// keys and no gateway has a master key problem.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
     let (key_count, pending_deletion_count) = (
@@ -77,7 +77,7 @@ pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -
     let keyring = Keyring::from_config(config);
     let key_count = keyring.keys().count();
     let master_key_ids = keyring.master_key_names();
-    let missing_count = available_keys.map(|keys| {
+    let missing_master_key_count = available_keys.map(|keys| {
         master_key_ids
             .iter()
             .filter(|name| keys.find(name).is_none())
@@ -88,7 +88,7 @@ pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -
         .copied()
         .collect::<Vec<_>>()
         .join(" and ");
-    let text = match (key_count, missing_count) {
+    let text = match (key_count, missing_master_key_count) {
         (0, _) => return None,
         (_, Some(0)) => {
             format!("restored {key_count} encryption keys; the master key can unwrap them")

@@ -45,8 +45,8 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             .output();
         String::from_utf8_lossy(&output.expect("failed to run the command").stdout).into_owned()
     };
-    // `tenfour up` gives each node only one disk. To get five, configure a second node here and
-    // drain node 1 onto it.
+    // `tenfour up` gives each node only one disk. To get a node with five disks, configure a second
+    // node here and drain node 1 onto it.
     let disk_dir = |id: u32| temp_dir.path().join(format!("disk-{id}"));
     let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
         .expect("failed to read the node's configuration file");
@@ -100,8 +100,14 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             .expect("failed to start the exporter"),
     );
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let url = lines.next().expect("a line").expect("text");
-    let address = url.split('/').nth(2).expect("an address");
+    let url = lines
+        .next()
+        .expect("the exporter should print its URL")
+        .expect("failed to read the exporter's output");
+    let address = url
+        .split('/')
+        .nth(2)
+        .expect("the exporter's URL should contain an address");
     let assert_all_outputs_report =
         |state: &str, health_gauge: u8, tolerated_disk_losses: usize, offline_disk_count: usize| {
             let status = wait_until(&cluster, state, |status| {
@@ -124,7 +130,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             wait_for_output_containing(
                 &[
                     expected_prefix,
-                    &format!(" {tolerated_disk_losses} more disks"),
+                    &format!(" {tolerated_disk_losses} more disk failures"),
                 ],
                 || run_tenfour(&["status", "--check-disks", "1"]),
             );
@@ -140,7 +146,8 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     assert_all_outputs_report("ok", 0, 1, 0);
 
     drop(node);
-    std::fs::rename(disk_dir(21), temp_dir.path().join("unmounted")).expect("unmounted");
+    std::fs::rename(disk_dir(21), temp_dir.path().join("unmounted"))
+        .expect("failed to move the disk directory away");
     let _node = start_node();
     let degraded_status = assert_all_outputs_report("critical", 2, 0, 1);
     assert!(

@@ -55,8 +55,8 @@ fn wait_until_ready(role: &str, host: u32) {
 }
 
 impl Hosts {
-    /// Hosts 1 to 3 share the original configuration file. Each host that joined later has its own
-    /// directory.
+    /// Returns a host's configuration directory. Hosts 1 to 3 share the original one. Each host
+    /// that joined later has its own directory.
     fn config_dir(&self, host: u32) -> PathBuf {
         if host <= 3 {
             self.test_dir.path().to_owned()
@@ -162,10 +162,13 @@ fn restore_discovers_hosts_missing_from_config_file() {
     // The three nodes in the original file hold at most nine shards of a stripe, so a restore also
     // needs the nodes that joined later.
     let nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4, 5]);
-    let first_disk = root_dir.join("1/disk-1");
+    let first_disk_dir = root_dir.join("1/disk-1");
     wait_until(
         "the topology saved on the first disk lists all five nodes",
-        || read_topology_in(&first_disk, CLUSTER).is_some_and(|topology| topology.nodes.len() == 5),
+        || {
+            read_topology_in(&first_disk_dir, CLUSTER)
+                .is_some_and(|topology| topology.nodes.len() == 5)
+        },
     );
     drop(replicas.remove(1));
     let join_output = hosts.join(6, &["--replace", "host-2"]);
