@@ -38,11 +38,11 @@ struct BackgroundLoad {
 
 impl BackgroundLoad {
     fn start(clients: Vec<S3>) -> Self {
-        let (stop, retries) = (
+        let (stop, retry_count) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
-        let (task_stop_flag, task_retry_count) = (Arc::clone(&stop), Arc::clone(&retries));
+        let (task_stop_flag, task_retry_count) = (Arc::clone(&stop), Arc::clone(&retry_count));
         let task = tokio::spawn(async move {
             let mut number = 0;
             while !task_stop_flag.load(Ordering::Relaxed) {
@@ -81,7 +81,7 @@ impl BackgroundLoad {
         Self {
             stop,
             task,
-            retry_count: retries,
+            retry_count,
         }
     }
 
@@ -97,7 +97,8 @@ impl BackgroundLoad {
     }
 }
 
-/// Restarts processes pinned to the feature level `pinned_level`, or unpinned if it is `None`.
+/// Restarts the processes and pins them to the feature level `pinned_level`. `None` removes the
+/// pin.
 async fn restart_with_level(
     cluster: &TestCluster,
     metadata: &Metadata,
@@ -123,11 +124,16 @@ async fn restart_with_level(
         };
         std::fs::write(&config_path, text).expect("failed to write the process's configuration");
     }
-    restart_unchanged(cluster, metadata, process_names).await;
+    restart_with_same_config(cluster, metadata, process_names).await;
 }
 
-/// Terminates processes, and waits until the supervisor has restarted them and they serve again.
-async fn restart_unchanged(cluster: &TestCluster, metadata: &Metadata, process_names: &[String]) {
+/// Terminates the processes, and waits until the supervisor has restarted them and they are serving
+/// again.
+async fn restart_with_same_config(
+    cluster: &TestCluster,
+    metadata: &Metadata,
+    process_names: &[String],
+) {
     let old_pids: Vec<u32> = process_names
         .iter()
         .flat_map(|name| cluster.pids_by_name(name))
@@ -158,7 +164,11 @@ async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> b
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
             Ok(ClusterResponse::Status(status)) => {
-                let node_id = NodeId(number.parse().expect("a number"));
+                let node_id = NodeId(
+                    number
+                        .parse()
+                        .expect("a node's name should end with its id"),
+                );
                 status.silent_ms.get(&node_id).is_some_and(|silent_ms| {
                     u128::from(*silent_ms) + 600 < restarted_at.elapsed().as_millis()
                 })
@@ -266,7 +276,7 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
 fn status_works_at_first_level_while_shards_move() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
-    // Stop the nodes, so that the moves do not complete.
+    // Pause the nodes, so that the shard moves do not complete.
     send_signal(&cluster.pids("node"), "-STOP");
     block_on(async {
         let metadata = connect(
@@ -294,15 +304,18 @@ fn status_works_at_first_level_while_shards_move() {
     assert!(output.contains("time left unknown"), "{output}");
 }
 
-/// A cluster pinned to level 1 is raised directly to the newest level, and still gains the features
-/// of level 2.
+/// Raising a cluster from level 1 directly to the newest level must also enable the features of
+/// level 2.
 #[test]
 fn cluster_is_raised_from_first_to_newest_level() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--level", "1"]);
     block_on(async {
         let client = cluster.client(0, "old");
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         for number in 1..=5 {
             client
                 .put(&format!("object-{number}"), Pattern::new(number, 100_000))
@@ -331,7 +344,10 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
     };
     block_on(async {
         let client = cluster.client(0, "upgraded");
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         client
             .put("before", Pattern::new(1, 100_000))
             .await
@@ -353,9 +369,9 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         };
         restart_at_level(vec!["meta-1".to_owned()], None).await;
         restart_at_level(node_names(1..=3), None).await;
-        let (is_raised, error_text) = run_admin_level(&cluster, &["--raise"]);
+        let (raise_succeeded, error_text) = run_admin_level(&cluster, &["--raise"]);
         assert!(
-            !is_raised && error_text.contains("feature level above 2"),
+            !raise_succeeded && error_text.contains("feature level above 2"),
             "{error_text}"
         );
         // Roll back, as if the new version were faulty.
@@ -395,12 +411,21 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
 
         // An object written before versioning was enabled becomes its key's null version, and is
         // kept alongside new versions.
-        client.enable_versioning().await.expect("versioning");
+        client
+            .enable_versioning()
+            .await
+            .expect("failed to enable versioning");
         client
             .put("before", Pattern::new(7, 100))
             .await
             .expect("failed to store the new version");
-        assert_eq!(client.list_versions("before").await.expect("versions"), 2);
+        assert_eq!(
+            client
+                .list_versions("before")
+                .await
+                .expect("failed to list the versions"),
+            2
+        );
         client
             .get_compare("before", &Pattern::new(7, 100))
             .await
@@ -481,9 +506,14 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     std::fs::write(&launcher, script).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the launcher script executable");
-    let env_vars = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
+    let env_vars = [(
+        "TENFOUR_LAUNCHER",
+        launcher
+            .to_str()
+            .expect("the launcher's path should be UTF-8"),
+    )];
     let cluster = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &env_vars)
-        .expect("a cluster running the released version");
+        .expect("failed to start a cluster with the released binary");
     let process_names = |role: &str, count: u32, digit_count: usize| -> Vec<String> {
         (1..=count)
             .map(|number| format!("{role}-{number:0digit_count$}"))
@@ -495,12 +525,15 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         process_names("gateway", 2, 1),
     ]
     .concat();
-    // One process stays on the release, which prevents the feature level from being raised and
-    // keeps rollback possible.
+    // One process keeps running the old release. The feature level then cannot be raised, so a
+    // rollback stays possible.
     let all_processes_but_last = &processes[..processes.len() - 1];
     block_on(async {
         let client = cluster.client(0, "upgraded");
-        client.create_bucket().await.expect("bucket");
+        client
+            .create_bucket()
+            .await
+            .expect("failed to create the bucket");
         let metadata = connect(
             &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
         )
@@ -519,7 +552,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
                 std::fs::remove_file(marker)
             }
             .expect("failed to create or remove the marker file");
-            restart_unchanged(&cluster, &metadata, std::slice::from_ref(name)).await;
+            restart_with_same_config(&cluster, &metadata, std::slice::from_ref(name)).await;
             let running_binary =
                 std::fs::read_link(format!("/proc/{}/exe", cluster.pids_by_name(name)[0]))
                     .expect("failed to read the path of the running binary");
@@ -569,9 +602,9 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         }
         tag_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
-        let (is_raised, error_text) = run_admin_level(&cluster, &["--raise"]);
+        let (raise_succeeded, error_text) = run_admin_level(&cluster, &["--raise"]);
         assert!(
-            !is_raised && error_text.contains("feature level above 3"),
+            !raise_succeeded && error_text.contains("feature level above 3"),
             "{error_text}"
         );
 
@@ -599,9 +632,9 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     });
 }
 
-/// Three nodes of be64bb09 survive the loss of none. After the upgrade their objects are restriped,
-/// unchanged, and `status` says when one may be lost. Without the release's binary, this build
-/// stands in for it, pinned to its level.
+/// A three-node cluster of release be64bb09 tolerates no node failure. After the upgrade, its
+/// objects are restriped without changing, and `status` then reports that one failure is tolerated.
+/// If the release's binary is not installed, this build is pinned to the release's level instead.
 #[test]
 fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
     let test_dir = TestDirectory::new();
@@ -612,9 +645,9 @@ fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
         "#!/bin/sh\nshift 2\nexec '{}' \"$@\"\n",
         release_binary.display()
     );
-    std::fs::write(&launcher, script).expect("the launcher");
+    std::fs::write(&launcher, script).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
-        .expect("the launcher");
+        .expect("failed to make the launcher script executable");
     let options = [
         "--nodes",
         "3",
@@ -623,18 +656,23 @@ fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
         "--metadata-backup-every",
         "3s",
     ];
-    let env_vars = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
+    let env_vars = [(
+        "TENFOUR_LAUNCHER",
+        launcher
+            .to_str()
+            .expect("the launcher's path should be UTF-8"),
+    )];
     let cluster = TestCluster::try_start(
         &test_dir,
         1,
         &[&options[..], &["--level", "3"]].concat(),
         &env_vars,
     )
-    .expect("a cluster at level 3");
-    let requests = block_on(store_objects_of_every_kind(&cluster.client(0, "wide")));
-    let read_all = |cluster: &TestCluster| {
+    .expect("failed to start a cluster at level 3");
+    let keys_and_versions = block_on(store_objects_of_every_kind(&cluster.client(0, "wide")));
+    let read_all_versions = |cluster: &TestCluster| {
         let client = cluster.client(0, "wide");
-        let read = async |(key, version): &(String, String)| {
+        let read_version = async |(key, version): &(String, String)| {
             let query = [("versionId", version.as_str())];
             let response = eventually(async || {
                 client
@@ -642,36 +680,46 @@ fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
                     .await
             })
             .await;
-            let names = ["etag", "last-modified", "x-amz-server-side-encryption"];
+            let header_names = ["etag", "last-modified", "x-amz-server-side-encryption"];
             (
-                names.map(|name| response.headers.get(name).cloned()),
+                header_names.map(|name| response.headers.get(name).cloned()),
                 response.body,
             )
         };
-        block_on(futures::future::join_all(requests.iter().map(read)))
+        block_on(futures::future::join_all(
+            keys_and_versions.iter().map(read_version),
+        ))
     };
-    let status = |cluster: &TestCluster| -> serde_json::Value {
+    let fetch_status = |cluster: &TestCluster| -> serde_json::Value {
         let output = Command::new(tenfour_binary())
             .args(["status", "--json", "--data"])
             .arg(&cluster.dir)
             .output();
-        serde_json::from_slice(&output.expect("the command").stdout).expect("JSON")
+        serde_json::from_slice(&output.expect("failed to run tenfour status").stdout)
+            .expect("tenfour status should print valid JSON")
     };
-    let responses = read_all(&cluster);
-    assert_eq!(status(&cluster)["nodes_that_may_be_lost"], 0);
+    let responses_before_upgrade = read_all_versions(&cluster);
+    assert_eq!(fetch_status(&cluster)["nodes_that_may_be_lost"], 0);
     cluster.stop();
 
     let cluster = TestCluster::start(&test_dir, 1, &[&options[..], &["--level", "4"]].concat());
     block_on(async {
-        let section = cluster_section_of(&cluster.dir).expect("its plan");
-        raise_level(&cluster, &connect(&section).await.expect("metadata")).await;
+        let section =
+            cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration");
+        raise_level(
+            &cluster,
+            &connect(&section)
+                .await
+                .expect("failed to connect to the metadata service"),
+        )
+        .await;
     });
-    let (started, mut saw_wider_stripes) = (Instant::now(), false);
+    let (started_at, mut saw_unrestriped_objects) = (Instant::now(), false);
     loop {
-        let status = status(&cluster);
+        let status = fetch_status(&cluster);
         let is_ok = status["health"]["state"] == "ok";
         if status["stripe_shape"]["wider_stripes"] != 0 {
-            saw_wider_stripes = true;
+            saw_unrestriped_objects = true;
             assert!(
                 !is_ok && status["nodes_that_may_be_lost"] != 1,
                 "{status:#}"
@@ -679,35 +727,47 @@ fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
         } else if is_ok && status["nodes_that_may_be_lost"] == 1 {
             break;
         }
-        assert!(started.elapsed() < 2 * RESTART_TIMEOUT, "{status:#}");
+        assert!(started_at.elapsed() < 2 * RESTART_TIMEOUT, "{status:#}");
         std::thread::sleep(Duration::from_millis(500));
     }
-    assert!(saw_wider_stripes);
+    assert!(saw_unrestriped_objects);
     for node in 1..=3 {
         let pids = cluster.node_pids(&[node]);
         send_signal(&pids, "-STOP");
-        let is_unchanged = read_all(&cluster) == responses;
+        let is_unchanged = read_all_versions(&cluster) == responses_before_upgrade;
         send_signal(&pids, "-CONT");
-        assert!(is_unchanged, "without node {node}");
+        assert!(
+            is_unchanged,
+            "the responses changed while node {node} was paused"
+        );
     }
 }
 
 /// Stores plain, encrypted, multipart and noncurrent versions. Returns their keys and version ids.
 async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
-    client.create_bucket().await.expect("bucket");
-    let upload = client.create_upload("parts").await.expect("an upload");
+    client
+        .create_bucket()
+        .await
+        .expect("failed to create the bucket");
+    let upload = client
+        .create_upload("parts")
+        .await
+        .expect("failed to create the multipart upload");
     let mut etags = Vec::new();
     for (number, bytes) in [(1, 5 << 20), (2, 1000)] {
         let etag = client
             .upload_part("parts", &upload, number, Pattern::new(number.into(), bytes))
             .await;
-        etags.push(etag.expect("a part"));
+        etags.push(etag.expect("failed to upload a part"));
     }
     client
         .complete_upload("parts", &upload, &etags)
         .await
-        .expect("the object");
-    client.enable_versioning().await.expect("versioning");
+        .expect("failed to complete the multipart upload");
+    client
+        .enable_versioning()
+        .await
+        .expect("failed to enable versioning");
     let mut versions = vec![("parts".to_owned(), "null".to_owned())];
     for (seed, bytes) in (0..).zip([0, 1, 4096, 100_000, 300_000, 9 << 20]) {
         for (key, headers) in [
@@ -717,11 +777,16 @@ async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
             let response = client
                 .ask("PUT", Some(key), &[], headers, Pattern::new(seed, bytes))
                 .await;
-            let response = response.expect("a version");
-            let version = response.header("x-amz-version-id").expect("its id");
+            let response = response.expect("failed to store a version");
+            let version = response
+                .header("x-amz-version-id")
+                .expect("the response should have a version id");
             versions.push((key.to_owned(), version.to_owned()));
         }
     }
-    client.delete("plain").await.expect("a delete marker");
+    client
+        .delete("plain")
+        .await
+        .expect("failed to create a delete marker");
     versions
 }

@@ -372,10 +372,11 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
     let fixture = EncryptionFixture::start().await;
     let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
     put(gateway, "k", pattern(1, 300_000)).await.unwrap();
-    let open_object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    // The query that a reader sends when it runs out of segments, or resumes after a pause.
+    let opened_object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    // A reader sends this query when it needs more of the object's segments, or resumes after a
+    // pause.
     let query_segments = async || {
-        let (version, range) = (open_object.manifest.version, (0, u64::MAX));
+        let (version, range) = (opened_object.manifest.version, (0, u64::MAX));
         let make_query = |bucket: &AuthorizedBucket| {
             let query = IndexQuery::Segments {
                 bucket: bucket.id,
@@ -442,7 +443,7 @@ async fn resume_key_advances_only_after_all_versions_of_a_key_are_encrypted() {
     for key in ["a", "b", "b", "c"] {
         fixture.put(&format!("/bucket/{key}"), "hello").await;
     }
-    let (scope, mut checkpoints) = (
+    let (scope, mut resume_keys) = (
         EncryptionScope {
             start_after: Some("a".into()),
             ..EncryptionScope::default()
@@ -450,12 +451,12 @@ async fn resume_key_advances_only_after_all_versions_of_a_key_are_encrypted() {
         Vec::new(),
     );
     let on_progress =
-        |progress: &EncryptionProgress, _: &_, _| checkpoints.push(progress.resume_after.clone());
+        |progress: &EncryptionProgress, _: &_, _| resume_keys.push(progress.resume_after.clone());
     fixture
         .gateway
         .encrypt_bucket(&root_access_request("bucket"), &scope, on_progress)
         .await
         .unwrap();
-    assert_eq!(checkpoints, ["a", "a", "b"].map(|key| Some(key.to_owned())));
+    assert_eq!(resume_keys, ["a", "a", "b"].map(|key| Some(key.to_owned())));
     assert!(!fixture.snapshot_response("/bucket/a").await.1);
 }

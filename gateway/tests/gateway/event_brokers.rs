@@ -59,7 +59,7 @@ impl Producer {
 struct MockNats {
     denies_publish: bool,
     allows_subscribe: bool,
-    /// The reply to every request.
+    /// The reply to every publish that names a reply subject, as JetStream publishes do.
     reply: &'static str,
     published_payloads: Vec<String>,
     /// Incrementing this makes the server close all existing connections as stale.
@@ -165,7 +165,7 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
     assert!(producer.send("a").await.is_err());
     assert!(
         server.lock().published_payloads.is_empty(),
-        "nothing is published if the acknowledgement cannot be received"
+        "nothing should be published while the producer may not subscribe to acknowledgements"
     );
     server.lock().allows_subscribe = true;
     for (reply, is_stored) in [
@@ -181,7 +181,7 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
 /// A Kafka cluster with the topic `events`. Brokers are identified by their ports.
 #[derive(Default)]
 struct MockKafka {
-    /// The leader of each partition.
+    /// The port of each partition's leader.
     leader_ports: Vec<u16>,
     /// Port of the broker that reads requests but never responds.
     hung_port: u16,
@@ -190,12 +190,12 @@ struct MockKafka {
     records: Vec<(i32, Bytes)>,
 }
 
-fn put_string(out: &mut Vec<u8>, text: &str) {
+fn put_kafka_string(out: &mut Vec<u8>, text: &str) {
     out.put_i16(text.len() as i16);
     out.put_slice(text.as_bytes());
 }
 
-fn skip_string(request: &mut Bytes) {
+fn skip_kafka_string(request: &mut Bytes) {
     let length = request.get_i16().max(0);
     request.advance(length as usize);
 }
@@ -212,15 +212,15 @@ impl MockKafka {
         out.put_i32(brokers.len() as i32);
         for port in brokers {
             out.put_i32(port);
-            put_string(out, "127.0.0.1");
+            put_kafka_string(out, "127.0.0.1");
             out.put_i32(port);
             out.put_i16(-1);
         }
-        put_string(out, "cluster");
+        put_kafka_string(out, "cluster");
         out.put_i32(-1);
         out.put_i32(1);
         out.put_i16(0);
-        put_string(out, "events");
+        put_kafka_string(out, "events");
         out.put_u8(0);
         out.put_i32(self.leader_ports.len() as i32);
         for (partition, leader) in (0..).zip(&self.leader_ports) {
@@ -234,10 +234,10 @@ impl MockKafka {
 
     /// Handles a Produce request (version 7).
     fn handle_produce(&mut self, port: u16, mut request: Bytes, out: &mut Vec<u8>) {
-        skip_string(&mut request);
+        skip_kafka_string(&mut request);
         assert_eq!(request.get_i16(), -1, "acks=all");
         request.advance(8);
-        skip_string(&mut request);
+        skip_kafka_string(&mut request);
         let (_, partition, length) = (request.get_i32(), request.get_i32(), request.get_i32());
         assert_eq!(request.len(), length as usize);
         let is_leader = self.leader_ports[partition as usize] == port;
@@ -245,7 +245,7 @@ impl MockKafka {
             self.records.push((partition, request));
         }
         out.put_i32(1);
-        put_string(out, "events");
+        put_kafka_string(out, "events");
         out.put_i32(1);
         out.put_i32(partition);
         out.put_i16(if is_leader { 0 } else { 6 });
@@ -265,7 +265,7 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
         let mut request = Bytes::from(request);
         let (api_key, version) = (request.get_i16(), request.get_i16());
         let mut out = request.get_i32().to_be_bytes().to_vec();
-        skip_string(&mut request);
+        skip_kafka_string(&mut request);
         match (api_key, version) {
             (0, 7) => state.lock().handle_produce(port, request, &mut out),
             (3, 4) => state.lock().write_metadata_response(&mut out),
@@ -284,7 +284,7 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
     }
 }
 
-/// Starts two brokers, of which the first leads the only partition.
+/// Starts two brokers. The first one leads the topic's only partition.
 async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], Producer) {
     let state = SharedState::<MockKafka>::default();
     let addresses = [

@@ -65,8 +65,8 @@ async fn call_iam(address: SocketAddr, form: &str) {
     assert_eq!(response.status, StatusCode::OK, "{}", response.text());
 }
 
-/// Replaces alice's policy with one that allows only `action`.
-async fn allow_only(address: SocketAddr, action: &str) {
+/// Replaces Alice's IAM policy with one that allows only `action`.
+async fn allow_alice_only(address: SocketAddr, action: &str) {
     let policy = json!({
         "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "*" }],
     });
@@ -129,7 +129,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         (&json!(true), 3)
     );
 
-    // A user who may own buckets still has no access to the cluster's admin API.
+    // Being allowed to own buckets gives a user no access to the cluster's admin API.
     let alice_identity = get(address, ALICE, "whoami").await;
     assert_eq!(
         (
@@ -155,7 +155,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
             "{path}"
         );
     }
-    allow_only(address, "tenfour:GetCluster").await;
+    allow_alice_only(address, "tenfour:GetCluster").await;
     assert_eq!(
         get(address, ALICE, "cluster").await["cluster"],
         cluster_info["cluster"]
@@ -175,7 +175,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
 
     // The first drain request fails with a warning about the drain's cost. An authorized user can
     // then force the drain.
-    allow_only(address, "tenfour:UpdateCluster").await;
+    allow_alice_only(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         expect_error(address, ALICE, "GET", "cluster", "").await.0,
         403,
@@ -241,7 +241,7 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         if response.status == StatusCode::OK {
             break serde_json::from_str::<Value>(&response.text()).unwrap();
         }
-        // A new cluster is still counting its usage.
+        // Retry: a new cluster has not finished its first usage count yet.
         assert!(started_at.elapsed() < TIMEOUT, "{}", response.text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };

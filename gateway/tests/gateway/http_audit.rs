@@ -166,7 +166,7 @@ async fn each_request_logs_one_line_without_secrets() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http_is_rejected_while_required_audit_log_fails() {
+async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
     let dir = tempfile::tempdir().unwrap();
     let log_dir = dir.path().join("logs");
     std::fs::create_dir(&log_dir).unwrap();
@@ -215,7 +215,7 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     let log = std::fs::read_to_string(&path).unwrap();
     assert!(
         log.contains("\"status\":503") && log.contains("\"status\":200"),
-        "the log should contain both statuses: {log}"
+        "the audit log should contain both a 503 and a 200 response: {log}"
     );
 }
 
@@ -225,9 +225,9 @@ async fn requests_over_rdma_are_logged_too() {
     let path = dir.path().join("audit.log");
     let audit_log = open_audit_log(&path, OnFailure::Drop);
     let model = native_front::model_with_bucket().await;
-    let foreign_bucket = BucketName::new("theirs").unwrap();
+    let other_users_bucket = BucketName::new("theirs").unwrap();
     let create_bucket_command = ClusterCommand::CreateBucket {
-        name: foreign_bucket,
+        name: other_users_bucket,
         owner: BOB.0.into(),
         created_ms: 1,
     };
@@ -281,7 +281,7 @@ async fn requests_over_rdma_are_logged_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rdma_is_rejected_while_required_audit_log_fails() {
+async fn rdma_requests_are_rejected_while_required_audit_log_is_unwritable() {
     let dir = tempfile::tempdir().unwrap();
     let log_dir = dir.path().join("logs");
     std::fs::create_dir(&log_dir).unwrap();
@@ -369,8 +369,8 @@ async fn bucket_log_is_delivered_to_configured_target() {
             error_response.text()
         );
     }
-    let key_format = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
-    send_ok(put_logging_request("logs", key_format), server.address).await;
+    let key_format_xml = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
+    send_ok(put_logging_request("logs", key_format_xml), server.address).await;
     let logging_config = send_ok(
         TestRequest::new("GET", "/photos?logging", ALICE),
         server.address,
@@ -379,7 +379,7 @@ async fn bucket_log_is_delivered_to_configured_target() {
     .text();
     assert!(
         logging_config.contains("<TargetBucket>logs</TargetBucket>")
-            && logging_config.contains(key_format),
+            && logging_config.contains(key_format_xml),
         "{logging_config}"
     );
     send_ok(put_request("/photos/a%20b", "hello"), server.address).await;

@@ -71,7 +71,7 @@ fn request_with_body(method: &'static str, path: &str, body: &str) -> TestReques
         .body(body.to_owned())
 }
 
-fn summarize(lines: &[Value]) -> Vec<String> {
+fn summarize_audit_lines(lines: &[Value]) -> Vec<String> {
     let summarize_line = |line: &Value| {
         let fields = ["action", "resource", "decision", "version_id", "error"];
         let values: Vec<&str> = fields
@@ -88,18 +88,18 @@ async fn main_action_is_logged_when_additional_permissions_are_checked() {
     let audited_server = AuditedServer::start().await;
     let tagged_put = request_with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
     assert_eq!(
-        summarize(&audited_server.send_and_read_lines(tagged_put, 1).await),
+        summarize_audit_lines(&audited_server.send_and_read_lines(tagged_put, 1).await),
         ["s3:PutObject photos/a allow"]
     );
     let missing_key_get = TestRequest::new("GET", "/photos/missing", ALICE);
     assert_eq!(
-        summarize(&audited_server.send_and_read_lines(missing_key_get, 1).await),
+        summarize_audit_lines(&audited_server.send_and_read_lines(missing_key_get, 1).await),
         ["s3:GetObject photos/missing allow NoSuchKey"]
     );
     let bypass_request = TestRequest::new("DELETE", "/photos/a", ALICE)
         .header("x-amz-bypass-governance-retention", "true");
     assert_eq!(
-        summarize(&audited_server.send_and_read_lines(bypass_request, 1).await),
+        summarize_audit_lines(&audited_server.send_and_read_lines(bypass_request, 1).await),
         ["s3:DeleteObject photos/a allow"]
     );
     audited_server.server.stop().await;
@@ -111,7 +111,7 @@ async fn creating_bucket_with_settings_is_logged_as_create_bucket() {
     let create_with_ownership =
         request_with_body("PUT", "/owned", "").header("x-amz-object-ownership", "ObjectWriter");
     assert_eq!(
-        summarize(
+        summarize_audit_lines(
             &audited_server
                 .send_and_read_lines(create_with_ownership, 1)
                 .await
@@ -122,7 +122,7 @@ async fn creating_bucket_with_settings_is_logged_as_create_bucket() {
                 </CreateBucketConfiguration>";
     let create_with_tags = request_with_body("PUT", "/tagged", body);
     assert_eq!(
-        summarize(
+        summarize_audit_lines(
             &audited_server
                 .send_and_read_lines(create_with_tags, 1)
                 .await
@@ -150,7 +150,7 @@ async fn copy_logs_its_source() {
         .send_and_read_lines(copy_request("photos/a"), 2)
         .await;
     assert_eq!(
-        summarize(&lines),
+        summarize_audit_lines(&lines),
         ["s3:PutObject photos/b allow", "s3:GetObject photos/a allow"]
     );
     assert_eq!(
@@ -159,13 +159,13 @@ async fn copy_logs_its_source() {
     );
     assert!(
         lines[0]["bytes_out"] != 0 && lines[1]["bytes_out"] == 0,
-        "bytes are counted once"
+        "the response bytes should be counted only in the request's first audit line"
     );
     let lines = audited_server
         .send_and_read_lines(copy_request("bobs/secret"), 2)
         .await;
     assert_eq!(
-        summarize(&lines)[1],
+        summarize_audit_lines(&lines)[1],
         "s3:GetObject bobs/secret deny AccessDenied"
     );
     audited_server.server.stop().await;
@@ -192,6 +192,6 @@ async fn multi_object_delete_logs_each_key_with_its_outcome() {
         "s3:DeleteObject photos/kept deny AccessDenied",
         "s3:DeleteObjectVersion photos/b allow null",
     ];
-    assert_eq!(summarize(&lines), expected);
+    assert_eq!(summarize_audit_lines(&lines), expected);
     audited_server.server.stop().await;
 }

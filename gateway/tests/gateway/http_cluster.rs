@@ -85,7 +85,7 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     let get_response = send_ok(TestRequest::new("GET", "/photos/large", ROOT), address).await;
     assert!(
         get_response.body.unwrap() == body,
-        "the body should be unchanged"
+        "the object should read back unchanged with four nodes stopped"
     );
     let range_request =
         TestRequest::new("GET", "/photos/large", ROOT).header("range", "bytes=10485750-10485770");
@@ -127,12 +127,13 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
 async fn paused_downloads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes and the spare buffers.
+    // The pool is large enough for two full stripes and the spare buffers.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
     let (address, server_task) = serve(&gateway).await;
-    // Larger than the kernel's socket buffers.
+    // The body is larger than the kernel's socket buffers, so a paused client blocks the gateway's
+    // writes.
     let body = pattern(1, 40 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
     let mut paused_downloads = Vec::new();

@@ -14,9 +14,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Starts a server with a connection limit, and an unfinished upload that occupies one connection.
+/// Starts a server with a connection limit, then occupies one connection with an unfinished upload.
 /// To complete the upload, send `extra_bytes` bytes and then call `finish_upload`.
-async fn start_server_with_upload(
+async fn start_server_with_pending_upload(
     max_connections: usize,
     extra_bytes: usize,
 ) -> (ModelServer, TcpStream) {
@@ -82,7 +82,7 @@ async fn port_in_use_gives_clear_error() {
 #[tokio::test]
 async fn shutdown_drains_requests_before_closing_the_port() {
     let (server, mut upload_connection) =
-        start_server_with_upload(DEFAULT_MAX_CONNECTIONS, 0).await;
+        start_server_with_pending_upload(DEFAULT_MAX_CONNECTIONS, 0).await;
     let (model, address) = (server.model.clone(), server.address);
     let mut idle_connection = TcpStream::connect(address).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -111,7 +111,7 @@ async fn shutdown_drains_requests_before_closing_the_port() {
 
 #[tokio::test]
 async fn idle_connections_are_evicted_for_new_clients() {
-    let (server, mut upload_connection) = start_server_with_upload(3, 8).await;
+    let (server, mut upload_connection) = start_server_with_pending_upload(3, 8).await;
     let mut idle_connections = Vec::new();
     for _ in 0..8 {
         upload_connection.write_all(b",").await.unwrap();
@@ -136,7 +136,7 @@ async fn idle_connections_are_evicted_for_new_clients() {
 
 #[tokio::test]
 async fn burst_of_clients_is_served_while_others_are_busy() {
-    let (server, upload_connection) = start_server_with_upload(2, 0).await;
+    let (server, upload_connection) = start_server_with_pending_upload(2, 0).await;
     let health_request = || {
         Request::get(HEALTH_PATH)
             .header("host", "x")
@@ -157,7 +157,7 @@ async fn burst_of_clients_is_served_while_others_are_busy() {
 
 #[tokio::test]
 async fn connection_waiting_at_the_limit_signals_shortage() {
-    let (server, upload_connection) = start_server_with_upload(1, 0).await;
+    let (server, upload_connection) = start_server_with_pending_upload(1, 0).await;
     let waiting_connection = TcpStream::connect(server.address).await.unwrap();
     let shortage_future = async {
         while !server.shortage.is_active() {
@@ -166,7 +166,7 @@ async fn connection_waiting_at_the_limit_signals_shortage() {
     };
     timeout(Duration::from_secs(12), shortage_future)
         .await
-        .expect("a shortage should be signalled");
+        .expect("the server should signal a connection shortage while a client waits");
     drop((upload_connection, waiting_connection));
     server.stop().await;
 }

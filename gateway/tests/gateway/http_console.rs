@@ -115,14 +115,14 @@ async fn pages_have_strict_content_security_policy() {
             .status,
         StatusCode::NOT_FOUND
     );
-    let bootstrap_json: Value = serde_json::from_str(
+    let sign_in_options: Value = serde_json::from_str(
         &browser_get(server.address, "/-/console/sign-in", &[])
             .await
             .text(),
     )
     .unwrap();
     assert_eq!(
-        bootstrap_json,
+        sign_in_options,
         json!({ "region": "us-east-1", "s3": { "port": 9000, "tls": false }, "providers": [] })
     );
     server.stop().await;
@@ -242,7 +242,7 @@ async fn recent_requests_require_permission() {
 
 /// An identity provider that records token requests, and accepts all of them.
 #[derive(Default)]
-struct MockProvider {
+struct MockIdentityProvider {
     url: String,
     nonce: Mutex<String>,
     token_requests: Mutex<Vec<(String, HashMap<String, String>)>>,
@@ -254,7 +254,7 @@ fn parse_form(text: &str) -> HashMap<String, String> {
         .collect()
 }
 
-impl MockProvider {
+impl MockIdentityProvider {
     async fn start() -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -276,7 +276,7 @@ impl MockProvider {
 }
 
 async fn respond(
-    provider: Arc<MockProvider>,
+    provider: Arc<MockIdentityProvider>,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let url = &provider.url;
@@ -305,7 +305,7 @@ async fn respond(
 
 #[tokio::test]
 async fn sign_in_works_with_identity_provider() {
-    let provider = MockProvider::start().await;
+    let provider = MockIdentityProvider::start().await;
     let server = start_console(vec![SignInConfig {
         name: "Our company".to_owned(),
         url: provider.url.clone(),
@@ -317,15 +317,15 @@ async fn sign_in_works_with_identity_provider() {
     }])
     .await;
     let address = server.address;
-    let start_response = browser_get(
+    let begin_sign_in_response = browser_get(
         address,
         "/-/console/sign-in/begin?provider=Our%20company",
         &[],
     )
     .await;
-    let location = header(&start_response, "location");
+    let location = header(&begin_sign_in_response, "location");
     assert!(
-        start_response.status == StatusCode::SEE_OTHER
+        begin_sign_in_response.status == StatusCode::SEE_OTHER
             && location.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
         "{location}"
     );
@@ -341,7 +341,7 @@ async fn sign_in_works_with_identity_provider() {
         params["redirect_uri"],
         format!("http://{address}/-/console/sign-in/done")
     );
-    let cookie = header(&start_response, "set-cookie");
+    let cookie = header(&begin_sign_in_response, "set-cookie");
     assert!(
         cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"),
         "{cookie}"

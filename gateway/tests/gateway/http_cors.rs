@@ -60,7 +60,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     assert_eq!(preflight_status("http://page").await, StatusCode::OK);
     assert!(
         preflight_status("http://other").await.is_server_error(),
-        "a stale cache must not deny an origin that a newer rule may allow"
+        "with stale CORS rules, an unknown origin must get a server error, since a newer rule may allow it"
     );
     server.stop().await;
 }

@@ -30,7 +30,7 @@ const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
-/// Key documents for each state of the default key.
+/// Keyring entries that put the default KMS key into each of its states.
 const KEY_ENABLED: &str = r#"{"id":"default"}"#;
 const KEY_DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
@@ -96,7 +96,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
     gateway.shutdown().await;
 }
 
-/// Allows alice these actions on the key `orders`.
+/// Sets Alice's policy to allow only `actions` on the KMS key `orders`.
 async fn allow_key_actions(address: SocketAddr, actions: &[&str]) {
     let resource = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let statement = json!({ "Effect": "Allow", "Action": actions, "Resource": resource });
@@ -145,7 +145,7 @@ async fn restricted_key_requires_policy_permission() {
         .await
         .unwrap();
     }
-    let send_with_key = async |method, path: &str, key_id: &str| {
+    let status_with_kms_key = async |method, path: &str, key_id: &str| {
         let request = TestRequest::new(method, path, ALICE);
         let request = if key_id.is_empty() {
             request
@@ -162,11 +162,11 @@ async fn restricted_key_requires_policy_permission() {
             .status
             .as_u16()
     };
-    assert_eq!(send_with_key("PUT", "/shop", "").await, 200);
+    assert_eq!(status_with_kms_key("PUT", "/shop", "").await, 200);
     assert_eq!(
         (
-            send_with_key("PUT", "/shop/a", "orders").await,
-            send_with_key("GET", "/shop/a", "").await
+            status_with_kms_key("PUT", "/shop/a", "orders").await,
+            status_with_kms_key("GET", "/shop/a", "").await
         ),
         (200, 200)
     );
@@ -177,8 +177,8 @@ async fn restricted_key_requires_policy_permission() {
     .unwrap();
     let put_and_get = async || {
         (
-            send_with_key("PUT", "/shop/b", "orders").await,
-            send_with_key("GET", "/shop/a", "").await,
+            status_with_kms_key("PUT", "/shop/b", "orders").await,
+            status_with_kms_key("GET", "/shop/a", "").await,
         )
     };
     assert_eq!(
@@ -187,14 +187,14 @@ async fn restricted_key_requires_policy_permission() {
         "owning the bucket must not grant access to a restricted key"
     );
     assert_eq!(
-        send_with_key("HEAD", "/shop/a", "").await,
+        status_with_kms_key("HEAD", "/shop/a", "").await,
         200,
-        "HEAD needs no key"
+        "HEAD should not need permission to use the KMS key"
     );
     assert_eq!(
         (
-            send_with_key("PUT", "/shop/c", "open").await,
-            send_with_key("GET", "/shop/c", "").await
+            status_with_kms_key("PUT", "/shop/c", "open").await,
+            status_with_kms_key("GET", "/shop/c", "").await
         ),
         (200, 200)
     );
@@ -229,12 +229,15 @@ async fn restricted_key_requires_policy_permission() {
         .await;
     let complete_request =
         build_complete_request(&format!("/shop/d?uploadId={upload_id}"), &part_response);
-    assert_eq!(send_with_key("GET", &complete_request.path, "").await, 200);
+    assert_eq!(
+        status_with_kms_key("GET", &complete_request.path, "").await,
+        200
+    );
     allow_key_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(
         (
-            send_with_key("PUT", &part_path, "").await,
-            send_with_key("GET", &complete_request.path, "").await
+            status_with_kms_key("PUT", &part_path, "").await,
+            status_with_kms_key("GET", &complete_request.path, "").await
         ),
         (403, 403)
     );
@@ -252,7 +255,7 @@ async fn restricted_key_requires_policy_permission() {
         "{}",
         complete_response.text()
     );
-    assert_eq!(send_with_key("GET", "/shop/d", "").await, 200);
+    assert_eq!(status_with_kms_key("GET", "/shop/d", "").await, 200);
     server_task.abort();
     gateway.shutdown().await;
 }
@@ -285,7 +288,7 @@ async fn start_upload(address: SocketAddr) -> TestRequest {
     build_complete_request(&path, &part_response)
 }
 
-/// Changes the default key. Gateways see the change on their next refresh.
+/// Replaces the default KMS key's keyring entry. Gateways see the change on their next refresh.
 fn set_default_key_document(model: &Model, document: &str) {
     model.update_config(|config| {
         let documents = &mut Arc::make_mut(&mut config.identities).documents;
@@ -310,7 +313,7 @@ async fn reading_checksums_requires_the_key() {
         request.send(model_server.address).await.status.as_u16()
     };
     let fetch_statuses = async || {
-        let key_required_statuses = [
+        let key_dependent_statuses = [
             status_with_header("GET", "/photos/k", CHECKSUM_MODE).await,
             status_with_header("HEAD", "/photos/k", CHECKSUM_MODE).await,
             status_with_header(
@@ -327,7 +330,7 @@ async fn reading_checksums_requires_the_key() {
             .await,
             status_with_header("GET", &list_parts_path, ("accept", "*/*")).await,
         ];
-        let keyless_statuses = [
+        let key_independent_statuses = [
             status_with_header("HEAD", "/photos/k", ("accept", "*/*")).await,
             status_with_header(
                 "GET",
@@ -336,7 +339,7 @@ async fn reading_checksums_requires_the_key() {
             )
             .await,
         ];
-        (key_required_statuses, keyless_statuses)
+        (key_dependent_statuses, key_independent_statuses)
     };
     assert_eq!(fetch_statuses().await, ([200; 5], [200; 2]));
     for (key_document, status) in [
@@ -368,7 +371,8 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
         assert_eq!(try_complete().await, (status, code.to_owned()));
         assert_eq!(model_server.model.counts(), (0, 1), "{code}");
     };
-    // The gateway's cached configuration is stale, but the commit sees the change.
+    // The gateway's cached configuration still has the key enabled, but the commit is rejected
+    // because the configuration has changed.
     set_default_key_document(&model_server.model, KEY_DISABLED);
     assert_rejected(503, "ServiceUnavailable").await;
     for (key_document, status, code) in [

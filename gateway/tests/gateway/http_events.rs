@@ -67,7 +67,7 @@ impl MockWebhook {
         }
     }
 
-    async fn next(&mut self) -> String {
+    async fn next_event(&mut self) -> String {
         timeout(TIMEOUT, self.events.recv())
             .await
             .expect("timed out waiting for an event")
@@ -94,7 +94,7 @@ fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
         .trim_matches('"')
 }
 
-fn rules_xml(rules: &[(&str, &str, &str)]) -> Vec<u8> {
+fn notification_config_xml(rules: &[(&str, &str, &str)]) -> Vec<u8> {
     let rule_xml = |(target, event, prefix): &(&str, &str, &str)| {
         format!(
             "<QueueConfiguration><Id>{target}{event}</Id><Queue>arn:tenfour:sqs::{target}:webhook</Queue><Event>{event}</Event><Filter><S3Key>\
@@ -125,11 +125,12 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_reach_their_target_in_order_despite_outage() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut first_hook, mut second_hook) = (MockWebhook::open().await, MockWebhook::open().await);
+    let (mut first_webhook, mut second_webhook) =
+        (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![
-        ("one".to_owned(), first_hook.to_event_target()),
-        ("other".to_owned(), second_hook.to_event_target()),
+        ("one".to_owned(), first_webhook.to_event_target()),
+        ("other".to_owned(), second_webhook.to_event_target()),
     ];
     config.events = EventsConfig {
         region: "us-east-1".into(),
@@ -140,7 +141,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
     let (address, server_task) = serve(&gateway).await;
     send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
 
-    let notification_rules = rules_xml(&[
+    let notification_rules = notification_config_xml(&[
         ("one", "s3:ObjectCreated:*", "in/"),
         ("other", "s3:ObjectRemoved:*", ""),
     ]);
@@ -149,8 +150,8 @@ async fn events_reach_their_target_in_order_despite_outage() {
         address,
     )
     .await;
-    for hook in [&mut first_hook, &mut second_hook] {
-        let test_event = hook.next().await;
+    for hook in [&mut first_webhook, &mut second_webhook] {
+        let test_event = hook.next_event().await;
         assert_eq!(
             (
                 json_field(&test_event, "Event"),
@@ -184,7 +185,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
         address,
     )
     .await;
-    let event = first_hook.next().await;
+    let event = first_webhook.next_event().await;
     let field = |name| json_field(&event, name);
     assert_eq!(
         [field("eventName"), field("key"), field("size")],
@@ -199,7 +200,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
         "{event}"
     );
 
-    first_hook.is_rejecting.store(true, Ordering::Relaxed);
+    first_webhook.is_rejecting.store(true, Ordering::Relaxed);
     let copy_request = TestRequest::new("PUT", "/photos/in/a%20b", ROOT)
         .header("x-amz-copy-source", "/photos/out")
         .header("x-amz-metadata-directive", "REPLACE");
@@ -213,7 +214,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
     }
     send_ok(TestRequest::new("DELETE", "/photos/out", ROOT), address).await;
     send_ok(TestRequest::new("DELETE", "/photos/never", ROOT), address).await;
-    let removal_event = second_hook.next().await;
+    let removal_event = second_webhook.next_event().await;
     assert_eq!(
         [
             json_field(&removal_event, "eventName"),
@@ -250,11 +251,11 @@ async fn events_reach_their_target_in_order_despite_outage() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(total_backlog().await.pending, 41);
-    first_hook.is_rejecting.store(false, Ordering::Relaxed);
+    first_webhook.is_rejecting.store(false, Ordering::Relaxed);
     let mut sizes_by_key: Vec<Vec<usize>> = vec![Vec::new(); 4];
     let mut seen_events = BTreeSet::new();
     while seen_events.len() < 41 {
-        let event = first_hook.next().await;
+        let event = first_webhook.next_event().await;
         let event_id = ["key", "sequencer"].map(|name| json_field(&event, name).to_owned());
         assert!(seen_events.insert(event_id), "duplicate event: {event}");
         match json_field(&event, "key") {
@@ -271,7 +272,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
     assert_eq!(total_backlog().await.error, "");
 
     send_ok(
-        request_with_body("PUT", "/photos?notification", rules_xml(&[])),
+        request_with_body("PUT", "/photos?notification", notification_config_xml(&[])),
         address,
     )
     .await;
@@ -284,10 +285,10 @@ async fn events_reach_their_target_in_order_despite_outage() {
     .text();
     assert!(!stored_config.contains("Queue"), "{stored_config}");
     assert!(
-        timeout(Duration::from_secs(1), second_hook.events.recv())
+        timeout(Duration::from_secs(1), second_webhook.events.recv())
             .await
             .is_err(),
-        "no event is sent once the rules are removed"
+        "no event should be sent after the notification rules are removed"
     );
     drop(delivery);
     server_task.abort();
@@ -328,23 +329,26 @@ async fn invalid_notification_configuration_is_rejected() {
             "test event: the webhook responded with 503",
         ),
     ] {
-        let response =
-            request_with_body("PUT", "/photos?notification", rules_xml(notification_rules))
-                .send(address)
-                .await;
+        let response = request_with_body(
+            "PUT",
+            "/photos?notification",
+            notification_config_xml(notification_rules),
+        )
+        .send(address)
+        .await;
         assert_eq!(
             (response.status, response.code().as_str()),
             (StatusCode::BAD_REQUEST, "InvalidArgument")
         );
         assert!(response.text().contains(reason), "{}", response.text());
     }
-    let unvalidated_request = request_with_body(
+    let skip_validation_request = request_with_body(
         "PUT",
         "/photos?notification",
-        rules_xml(&[("one", "s3:ObjectCreated:*", "")]),
+        notification_config_xml(&[("one", "s3:ObjectCreated:*", "")]),
     );
     send_ok(
-        unvalidated_request.header("x-amz-skip-destination-validation", "true"),
+        skip_validation_request.header("x-amz-skip-destination-validation", "true"),
         address,
     )
     .await;
@@ -355,11 +359,12 @@ async fn invalid_notification_configuration_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut first_hook, mut second_hook) = (MockWebhook::open().await, MockWebhook::open().await);
+    let (mut first_webhook, mut second_webhook) =
+        (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![
-        ("one".to_owned(), first_hook.to_event_target()),
-        ("other".to_owned(), second_hook.to_event_target()),
+        ("one".to_owned(), first_webhook.to_event_target()),
+        ("other".to_owned(), second_webhook.to_event_target()),
     ];
     config.events = EventsConfig {
         region: "r".into(),
@@ -369,7 +374,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let delivery = gateway.deliver_events();
     let (address, server_task) = serve(&gateway).await;
     let notification_request = |first_prefix, second_prefix| {
-        let two_rules = rules_xml(&[
+        let two_rules = notification_config_xml(&[
             ("one", "s3:ObjectCreated:*", first_prefix),
             ("other", "s3:ObjectCreated:*", second_prefix),
         ]);
@@ -384,7 +389,8 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         "InvalidArgument"
     );
 
-    // Each entry pairs a filter with a key that it matches, encoded as in events and URLs.
+    // Each pair is a prefix filter and a matching key. The key is URL-encoded, as it appears in
+    // events.
     for filters_and_keys in [
         [("year%3D2026/", "year%3D2026/a"), ("day=1/", "day%3D1/a")],
         [("a+b", "a+b"), ("a%2Bb", "a%2Bb")],
@@ -404,7 +410,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         .text();
         for ((filter, key), hook) in filters_and_keys
             .into_iter()
-            .zip([&mut first_hook, &mut second_hook])
+            .zip([&mut first_webhook, &mut second_webhook])
         {
             assert!(
                 stored_config.contains(&format!("<Value>{filter}</Value>")),
@@ -419,7 +425,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
                 address,
             )
             .await;
-            let event = hook.next().await;
+            let event = hook.next_event().await;
             assert_eq!(json_field(&event, "key"), key);
             assert!(!json_field(&event, "x-amz-id-2").is_empty(), "{event}");
         }

@@ -1,5 +1,6 @@
 //! Tests the HTTP front end against the in-memory reference backend, with manually signed requests.
-//! Covers what the front end must reject, and how it handles broken clients and unreadable objects.
+//! Covers the requests that the front end must reject, and how it handles misbehaving clients and
+//! unreadable objects.
 
 use crate::support::client::{TestRequest, post_form_request, send};
 use crate::support::model::{COMPLETES_BEFORE_ABORT_SUFFIX, Model, READ_FAILS_SUFFIX};
@@ -254,10 +255,10 @@ async fn conditions_are_evaluated_before_range() {
             );
         }
     }
-    let modified_time = last_modified(&server).await;
+    let last_modified_header = last_modified(&server).await;
     let request = TestRequest::new("GET", "/photos/k", ALICE)
         .header("range", "bytes=6-")
-        .header("if-range", &modified_time);
+        .header("if-range", &last_modified_header);
     assert_eq!(request.send(server.address).await.text(), "world");
     let part_response = TestRequest::new("GET", "/photos/k?partNumber=1", ALICE)
         .send(server.address)
@@ -536,7 +537,7 @@ async fn oversized_part_list_is_rejected() {
 }
 
 #[tokio::test]
-async fn completion_checksum_may_have_part_count_suffix() {
+async fn complete_upload_accepts_checksum_with_part_count_suffix() {
     let server = server_with_bucket().await;
     let create_upload_request = TestRequest::new("POST", "/photos/k?uploads", ALICE)
         .header("x-amz-checksum-algorithm", "SHA256");

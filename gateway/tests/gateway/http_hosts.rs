@@ -46,7 +46,7 @@ async fn list_buckets(server: &ModelServer) -> Vec<String> {
     names.map(|(name, _)| name.to_owned()).collect()
 }
 
-fn is_virtual_host_error(response: &TestResponse) -> bool {
+fn is_unconfigured_domain_error(response: &TestResponse) -> bool {
     response.status == StatusCode::BAD_REQUEST && response.text().contains("Set `domain = ")
 }
 
@@ -99,7 +99,7 @@ async fn bucket_in_host_is_rejected_without_configured_domain() {
         ] {
             let response = send_to_host(&server, host, method, path, body).await;
             assert!(
-                is_virtual_host_error(&response),
+                is_unconfigured_domain_error(&response),
                 "{host} {method} {path}: {}",
                 response.text()
             );
@@ -108,7 +108,7 @@ async fn bucket_in_host_is_rejected_without_configured_domain() {
             send_to_host(&server, host, "HEAD", "/k", b"").await.status,
             StatusCode::BAD_REQUEST
         );
-        // Unauthenticated requests get only the authentication error.
+        // Unauthenticated requests get an authentication error, not the hint to configure `domain`.
         let unsigned_request = Request::get("/?list-type=2")
             .header("host", host)
             .body(Full::new(Bytes::new()));
@@ -139,7 +139,7 @@ async fn uncached_bucket_is_recognized_in_host() {
     });
     let list_response = send_to_host(&server, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
     assert!(
-        is_virtual_host_error(&list_response),
+        is_unconfigured_domain_error(&list_response),
         "{}",
         list_response.text()
     );
@@ -232,7 +232,7 @@ async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
     };
     let error_response = send(server.address, presigned_request(&signature)).await;
     assert!(
-        is_virtual_host_error(&error_response),
+        is_unconfigured_domain_error(&error_response),
         "{}",
         error_response.text()
     );
@@ -247,7 +247,7 @@ async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
         .insert("host", "photos.store.lan".parse().unwrap());
     let error_response = send(server.address, form_request).await;
     assert!(
-        is_virtual_host_error(&error_response),
+        is_unconfigured_domain_error(&error_response),
         "{}",
         error_response.text()
     );
@@ -315,14 +315,15 @@ async fn bucket_is_taken_from_subdomain() {
     let other_domain_response =
         send_to_host(&server, "photos.store.lan", "GET", "/?list-type=2", b"").await;
     assert!(
-        is_virtual_host_error(&other_domain_response),
+        is_unconfigured_domain_error(&other_domain_response),
         "{}",
         other_domain_response.text()
     );
     let missing_bucket_response =
         send_to_host(&server, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
     assert_eq!(missing_bucket_response.code(), "NoSuchBucket");
-    // Object requests do not wait for a configuration refresh.
+    // Object requests need no configuration refresh, so they succeed while the metadata service is
+    // down.
     server.model.metadata_down.store(true, Ordering::Relaxed);
     assert_eq!(
         send_to_host(&server, bucket_host, "PUT", "/photo.jpg", b"x")
@@ -337,7 +338,8 @@ async fn bucket_is_taken_from_subdomain() {
         StatusCode::NO_CONTENT
     );
     server.model.metadata_down.store(false, Ordering::Relaxed);
-    // No bucket name can shadow the gateway's own host name.
+    // With a configured domain, a bucket named `s3` does not make `s3.example.com` look like a
+    // bucket's host name.
     TestRequest::new("PUT", "/s3", BOB)
         .send(server.address)
         .await;
@@ -376,8 +378,8 @@ async fn bucket_that_shadows_gateway_host_is_rejected_or_can_be_deleted() {
             .status,
         StatusCode::OK
     );
-    // A bucket that shadows this host name can still be created through another host name of the
-    // gateway.
+    // A bucket named `gw1` makes `gw1.store.lan` look like a bucket's host name. Such a bucket can
+    // still be created through another of the gateway's host names.
     assert_eq!(
         send_to_host(&server, "localhost:9000", "PUT", "/gw1", b"")
             .await
@@ -386,7 +388,9 @@ async fn bucket_that_shadows_gateway_host_is_rejected_or_can_be_deleted() {
     );
     for (method, path) in [("GET", "/"), ("DELETE", "/store"), ("DELETE", "/gw1/k")] {
         assert!(
-            is_virtual_host_error(&send_to_host(&server, gateway_host, method, path, b"").await),
+            is_unconfigured_domain_error(
+                &send_to_host(&server, gateway_host, method, path, b"").await
+            ),
             "{method} {path}"
         );
     }

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::cluster::{IdentityChange, Quota};
 use tenfour_metadata_client::api::{ClusterCommand, User};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn user_quotas_are_enforced_and_locks_require_bypass() {
+async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
     if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }

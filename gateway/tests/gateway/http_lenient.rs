@@ -8,8 +8,8 @@ use hyper::StatusCode;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 
-/// Dates as the Java SDK and the Rust SDK format them.
-const DATES: [&str; 2] = [
+/// Nonstandard HTTP dates, as the AWS SDKs for Java and Rust format them.
+const NONSTANDARD_DATES: [&str; 2] = [
     "Tue, 9 Aug 2022 01:01:01 GMT",
     "Tue, 09 Aug 2022 01:01:01.123 GMT",
 ];
@@ -35,7 +35,7 @@ async fn send_ok(server: &ModelServer, request: TestRequest) -> TestResponse {
 #[tokio::test]
 async fn any_expires_value_is_stored() {
     let server = server_with_bucket().await;
-    for expires in DATES
+    for expires in NONSTANDARD_DATES
         .into_iter()
         .chain(["0", "Tue, 09 Aug 2022 01:01:01 GMT"])
     {
@@ -93,7 +93,7 @@ async fn conditions_accept_all_date_formats() {
     };
     let copy_request =
         || TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
-    for date in DATES {
+    for date in NONSTANDARD_DATES {
         for method in ["GET", "HEAD"] {
             let read_request = || TestRequest::new(method, "/photos/k", ALICE);
             assert_eq!(
@@ -122,7 +122,7 @@ async fn conditions_accept_all_date_formats() {
                 status_with_header(read_request(), "if-unmodified-since", rfc850_date).await,
                 412
             );
-            // The other headers still apply.
+            // The request's other headers still apply after the date is normalized.
             assert_eq!(
                 status_with_header(
                     read_request().header("range", "bytes=0-1"),
@@ -167,7 +167,7 @@ async fn response_expires_accepts_all_date_formats() {
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
     )
     .await;
-    for date in DATES {
+    for date in NONSTANDARD_DATES {
         let date = date
             .replace(' ', "%20")
             .replace(',', "%2C")
@@ -204,14 +204,18 @@ async fn copy_with_normalized_date_header_respects_concurrency_limit() {
         copy_tasks.spawn(async move { hanging_copy_request.send(address).await });
         eventually("a copy hangs", || !model.hang_next_write.load(Relaxed)).await;
     }
-    let normalized_copy =
-        copy_request("/photos/odd").header("x-amz-copy-source-if-modified-since", DATES[0]);
-    copy_tasks.spawn(async move { normalized_copy.send(address).await });
+    let copy_with_nonstandard_date = copy_request("/photos/odd")
+        .header("x-amz-copy-source-if-modified-since", NONSTANDARD_DATES[0]);
+    copy_tasks.spawn(async move { copy_with_nonstandard_date.send(address).await });
     // A copy that bypassed the limit would finish before these requests do.
     for _ in 0..30 {
         send_ok(&server, TestRequest::new("HEAD", "/photos/k", ALICE)).await;
     }
-    assert_eq!(model.counts(), (5, 0), "the copy bypassed the limit");
+    assert_eq!(
+        model.counts(),
+        (5, 0),
+        "the copy with a nonstandard date header bypassed the limit on concurrent copies"
+    );
     copy_tasks.shutdown().await;
     server.stop().await;
 }
@@ -221,7 +225,7 @@ async fn date_normalization_does_not_bypass_signature() {
     let server = server_with_bucket().await;
     let put_request = |user| {
         TestRequest::new("PUT", "/photos/k", user)
-            .header("expires", DATES[0])
+            .header("expires", NONSTANDARD_DATES[0])
             .body("hello")
     };
     let error_code = async |request: TestRequest| request.send(server.address).await.code();
@@ -237,7 +241,7 @@ async fn date_normalization_does_not_bypass_signature() {
     let mut tampered_request = put_request(ALICE).build(server.address);
     tampered_request
         .headers_mut()
-        .insert("expires", DATES[1].parse().unwrap());
+        .insert("expires", NONSTANDARD_DATES[1].parse().unwrap());
     assert_eq!(
         send(server.address, tampered_request).await.code(),
         "SignatureDoesNotMatch"

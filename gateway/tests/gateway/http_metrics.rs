@@ -124,7 +124,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
             .map(|latency| latency.times.count())
             .sum::<u64>(),
         9,
-        "health checks are not counted"
+        "health checks should not be counted as requests"
     );
     let metrics_by_operation = metrics.by_operation();
     assert_eq!(
@@ -149,7 +149,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     assert_eq!(
         metrics.buckets.keys().collect::<Vec<_>>(),
         ["photos"],
-        "only existing buckets are counted"
+        "only existing buckets should have per-bucket metrics"
     );
     assert!(
         metrics
@@ -159,7 +159,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     );
 }
 
-/// Starts a mock collector that forwards each request to a channel.
+/// Starts a mock OpenTelemetry collector that forwards each request to a channel.
 async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (url, (sender, export_requests)) = (

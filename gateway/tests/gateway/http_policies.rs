@@ -216,14 +216,14 @@ async fn deny_policy_on_target_bucket_stops_log_delivery() {
             condition.clone(),
         )
         .await;
-        // A gateway delivers its logs when it stops.
+        // A gateway delivers its pending bucket access logs when it stops.
         server.stop().await;
         assert_eq!(model.counts().0, expected_log_objects, "{condition}");
     }
 }
 
 #[tokio::test]
-async fn stored_policies_with_never_matching_statements_load_and_are_reported() {
+async fn stored_policy_statements_that_can_never_match_are_reported() {
     let model = native_front::model_with_bucket().await;
     let alice_principal = json!({"AWS": "arn:aws:iam::000000000000:user/ALICE"});
     for (principal, condition, expected) in [

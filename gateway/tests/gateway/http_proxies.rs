@@ -97,8 +97,8 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         sources,
         ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]
     );
-    // If the proxy does not terminate TLS, or is not trusted, the connection's own properties
-    // apply.
+    // If the proxy does not terminate TLS, the request counts as insecure. If the proxy is not
+    // trusted, the forwarding headers are ignored.
     let (statuses, sources) = get_via_proxies(
         TrustedProxies::new(&["127.0.0.1"], false).unwrap(),
         &forwarding_headers[..1],
@@ -108,9 +108,9 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         (statuses, sources),
         (vec![StatusCode::FORBIDDEN], vec!["203.0.113.9".to_owned()])
     );
-    let other_proxies = TrustedProxies::new(&["203.0.113.0/24"], true).unwrap();
+    let proxies_excluding_localhost = TrustedProxies::new(&["203.0.113.0/24"], true).unwrap();
     let (statuses, sources) = get_via_proxies(
-        other_proxies,
+        proxies_excluding_localhost,
         &[&[allowed_client, ("x-forwarded-proto", "https")]],
     )
     .await;

@@ -62,7 +62,8 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         timeout(Duration::from_secs(60), wait_for_usage())
             .await
             .unwrap();
-        // Setting the quota is enough: a gateway divides it among the metadata groups on first use.
+        // No further setup is needed: a gateway divides the quota among the metadata groups on
+        // first use.
         let change = BucketChange::Document {
             name: Quota::BUCKET_DOCUMENT.to_owned(),
             text: Some(quota.to_string()),

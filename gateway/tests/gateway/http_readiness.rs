@@ -12,7 +12,7 @@ use std::time::Duration;
 use tenfour_s3::{HEALTH_PATH, HttpConfig, ListenSocket, READY_PATH};
 use tokio::time::{Instant, sleep};
 
-/// Generous enough for slow machines.
+/// Time limit for a readiness change; long enough for slow machines.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn loopback_config() -> HttpConfig {
@@ -31,8 +31,8 @@ async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     (response.status, response.text())
 }
 
-/// Waits until the gateway reports that it is not ready because of `reason`, or, if `reason` is
-/// `None`, that it is ready. The health probe must succeed throughout.
+/// Waits until the gateway reports that it is not ready because of `reason`. If `reason` is `None`,
+/// waits until it is ready. The health probe must succeed throughout.
 async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
     let started_at = Instant::now();
     loop {
@@ -80,16 +80,16 @@ async fn readiness_probe_reports_why_gateway_cannot_serve() {
 async fn requests_during_startup_get_service_unavailable() {
     let socket = ListenSocket::bind(&loopback_config()).await.unwrap();
     let address = socket.local_addr();
-    let probes = async {
-        wait_for_readiness(address, Some("it starts")).await;
+    let run_probes = async {
+        wait_for_readiness(address, Some("the gateway is starting")).await;
         assert_eq!(
             probe(address, "/photos/k").await.0,
             StatusCode::SERVICE_UNAVAILABLE,
-            "the status must be retryable"
+            "S3 requests during startup must get a retryable status"
         );
     };
     tokio::select! {
-        () = socket.serve_not_ready("it starts") => {}
-        () = probes => {}
+        () = socket.serve_not_ready("the gateway is starting") => {}
+        () = run_probes => {}
     }
 }

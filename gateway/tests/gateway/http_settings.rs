@@ -40,10 +40,13 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
         .await;
     run_boto3_script(address).await;
 
-    let until_ms = now_ms() + HOUR_MS;
+    let retain_until_ms = now_ms() + HOUR_MS;
     let put_request = TestRequest::new("PUT", "/locked/k", ROOT)
         .header("x-amz-object-lock-mode", "COMPLIANCE")
-        .header("x-amz-object-lock-retain-until-date", &iso_date(until_ms))
+        .header(
+            "x-amz-object-lock-retain-until-date",
+            &iso_date(retain_until_ms),
+        )
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==")
         .body("hello");
     let put_response = send_ok(put_request, address).await;
@@ -56,8 +59,8 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
             .send(address)
             .await
     };
-    for time_ms in [None, Some(until_ms - 1)] {
-        if let Some(now_ms) = time_ms {
+    for cluster_time_ms in [None, Some(retain_until_ms - 1)] {
+        if let Some(now_ms) = cluster_time_ms {
             cluster
                 .run_command(ClusterCommand::SetTime { now_ms })
                 .await;
@@ -70,7 +73,9 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
     }
 
     cluster
-        .run_command(ClusterCommand::SetTime { now_ms: until_ms })
+        .run_command(ClusterCommand::SetTime {
+            now_ms: retain_until_ms,
+        })
         .await;
     let delete_response = delete_version().await;
     assert_eq!(

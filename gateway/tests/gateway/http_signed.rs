@@ -268,15 +268,16 @@ async fn form_violating_its_policy_is_denied() {
         text.contains("Invalid according to Policy: Policy Condition failed: "),
         "{text}"
     );
-    let expired_error = send(
+    let expired_error_text = send(
         server.address,
         sigv2_form_request(ALICE, future_time - Duration::HOUR * 2, &[]),
     )
     .await
     .text();
     assert!(
-        expired_error.contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
-        "{expired_error}"
+        expired_error_text
+            .contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
+        "{expired_error_text}"
     );
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;

@@ -22,15 +22,15 @@ use tokio::time::sleep;
 
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
-/// Time within which a revoked session must be disconnected.
+/// Maximum time from revoking a session until its requests are rejected.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SHORT_CREDENTIALS_LIFETIME: Duration = Duration::from_secs(6);
 
-fn put_alice_command(is_enabled: bool) -> ClusterCommand {
-    put_alice_with_secret_command(ALICE.1, is_enabled)
+fn upsert_alice_command(is_enabled: bool) -> ClusterCommand {
+    upsert_alice_with_secret_command(ALICE.1, is_enabled)
 }
 
-fn put_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> ClusterCommand {
+fn upsert_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> ClusterCommand {
     let (access_key, secret_key) = (ALICE.0.to_owned(), secret_key.to_owned());
     let user = User {
         access_key,
@@ -127,7 +127,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     let gateway = cluster.gateway().await;
     let rdma_server = RdmaTestServer::for_gateway(gateway.clone()).await;
     let (address, server_task) = serve(&gateway).await;
-    cluster.run_command(put_alice_command(true)).await;
+    cluster.run_command(upsert_alice_command(true)).await;
     let refresh_config = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
     rotate_session_secret(&cluster, &*refresh_config().await, 1).await;
     let config = refresh_config().await;
@@ -183,19 +183,19 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
 
         let client = connect(&valid_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
-        cluster.run_command(put_alice_command(false)).await;
+        cluster.run_command(upsert_alice_command(false)).await;
         let (elapsed, code) = wait_for_rejection(&client).await;
         assert_eq!(code, "AccessDenied");
         assert!(
             elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
-        cluster.run_command(put_alice_command(true)).await;
+        cluster.run_command(upsert_alice_command(true)).await;
 
         let client = connect(&valid_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
         cluster
-            .run_command(put_alice_with_secret_command("renewed-secret-key", true))
+            .run_command(upsert_alice_with_secret_command("renewed-secret-key", true))
             .await;
         let (elapsed, code) = wait_for_rejection(&client).await;
         assert!(
@@ -206,7 +206,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             connect(&valid_credentials).await.is_err(),
             "the session should be invalid after the user's secret key changed"
         );
-        cluster.run_command(put_alice_command(true)).await;
+        cluster.run_command(upsert_alice_command(true)).await;
     }
 
     let client = Client::connect(session_config(

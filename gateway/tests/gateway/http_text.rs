@@ -15,9 +15,9 @@ async fn server_with_bucket() -> ModelServer {
     server
 }
 
-/// Starts a server with a bucket-wide lifecycle rule, whose id has characters that are invalid in
-/// headers.
-async fn server_with_rule(action: &str) -> ModelServer {
+/// Starts a server with a bucket-wide lifecycle rule. The rule's id contains characters that are
+/// invalid in headers.
+async fn server_with_lifecycle_rule(action: &str) -> ModelServer {
     let server = server_with_bucket().await;
     let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");
     let rules = format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>");
@@ -120,7 +120,7 @@ async fn non_ascii_file_names_round_trip() {
 }
 
 #[tokio::test]
-async fn non_ascii_metadata_is_returned_as_encoded_words() {
+async fn non_ascii_metadata_is_returned_as_rfc2047_encoded_words() {
     let server = server_with_bucket().await;
     let metadata_headers = [
         ("x-amz-meta-bytes", "résumé 名"),
@@ -211,7 +211,7 @@ async fn metadata_is_limited_only_by_size() {
 
 #[tokio::test]
 async fn expiration_header_works_with_any_rule_id() {
-    let server = server_with_rule("<Expiration><Days>1</Days></Expiration>").await;
+    let server = server_with_lifecycle_rule("<Expiration><Days>1</Days></Expiration>").await;
     for request in [
         TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
         TestRequest::new("HEAD", "/photos/k", ALICE),
@@ -229,7 +229,7 @@ async fn expiration_header_works_with_any_rule_id() {
 #[tokio::test]
 async fn upload_is_created_even_if_abort_rule_id_is_invalid_in_a_header() {
     let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
-    let server = server_with_rule(action).await;
+    let server = server_with_lifecycle_rule(action).await;
     let create_response = TestRequest::new("POST", "/photos/k?uploads", ALICE)
         .send(server.address)
         .await;

@@ -52,8 +52,8 @@ fn percent_decode(text: &str) -> String {
 }
 
 /// Extracts the keys from a response as an XML 1.0 parser would, or returns that parser's error.
-/// With `is_lenient`, character references to any character are accepted.
-fn parse_keys(xml: &str, is_lenient: bool) -> Result<Vec<String>, String> {
+/// With `allows_any_reference`, character references to any character are accepted.
+fn parse_keys(xml: &str, allows_any_reference: bool) -> Result<Vec<String>, String> {
     let check_character = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
         other => Err(format!("the character {other:?} is not allowed in XML 1.0")),
@@ -74,7 +74,7 @@ fn parse_keys(xml: &str, is_lenient: bool) -> Result<Vec<String>, String> {
                 Some(digits) => {
                     let character =
                         char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
-                    text.push(if is_lenient {
+                    text.push(if allows_any_reference {
                         character
                     } else {
                         check_character(character)?
@@ -100,7 +100,7 @@ fn first_escaped_key(xml: &str) -> &str {
 
 /// Stores an object and lists it. Then deletes it, using the key exactly as it appears in the
 /// listing's XML.
-async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
+async fn put_list_and_delete(server: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", percent_encode(key));
     send_ok(server, TestRequest::new("PUT", &path, ALICE).body("x")).await;
     let encoded_listing = send_ok(
@@ -111,7 +111,9 @@ async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     .text();
     let listed_keys = parse_keys(&encoded_listing, false)?;
     if listed_keys.len() != 1 || percent_decode(&listed_keys[0]) != key {
-        return Err(format!("{listed_keys:?} is listed, encoded"));
+        return Err(format!(
+            "the URL-encoded listing has unexpected keys: {listed_keys:?}"
+        ));
     }
     let plain_listing = send_ok(
         server,
@@ -120,7 +122,9 @@ async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     .await
     .text();
     if parse_keys(&plain_listing, true)? != [key] {
-        return Err(format!("{plain_listing} is listed"));
+        return Err(format!(
+            "the unencoded listing has unexpected keys: {plain_listing}"
+        ));
     }
     let delete_xml = format!(
         "<Delete><Object><Key>{}</Key></Object></Delete>",
@@ -166,13 +170,13 @@ fn any_stored_key_can_be_listed_and_deleted() {
         "😀",
     ] {
         assert_eq!(
-            runtime.block_on(round_trip(&server, key)),
+            runtime.block_on(put_list_and_delete(&server, key)),
             Ok(()),
             "{key:?}"
         );
     }
     let strategy = "(\\PC|\\p{Cc}|[<&>\"'\\]+%/\u{fffe}\u{ffff}]){1,40}"
-        .prop_filter("a key is not empty", |key| !key.is_empty());
+        .prop_filter("keys must not be empty", |key| !key.is_empty());
     let mut runner = TestRunner::new(Config {
         cases: 128,
         failure_persistence: None,
@@ -180,7 +184,7 @@ fn any_stored_key_can_be_listed_and_deleted() {
     });
     let result = runner.run(&strategy, |key| {
         runtime
-            .block_on(round_trip(&server, &key))
+            .block_on(put_list_and_delete(&server, &key))
             .map_err(TestCaseError::fail)
     });
     result.unwrap();
@@ -468,7 +472,7 @@ async fn checksums_of_all_kinds_are_verified() {
 }
 
 #[tokio::test]
-async fn chunked_document_is_verified_against_trailer() {
+async fn chunked_xml_body_is_verified_against_trailing_checksum() {
     let server = server_with_bucket().await;
     send_ok(
         &server,

@@ -1,5 +1,5 @@
-//! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with days
-//! that last a few seconds.
+//! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with the
+//! length of a day set to a few seconds.
 
 use crate::http_front::{has_boto3, output_text};
 use crate::support::front::bind_http;
@@ -20,11 +20,11 @@ use tenfour_types::{
 };
 use tokio::time::{sleep, timeout};
 
-const DAY: Duration = Duration::from_secs(5);
+const DAY_LENGTH: Duration = Duration::from_secs(5);
 
 async fn gateway_with_short_days(cluster: &Cluster) -> Gateway {
     let mut config = cluster.gateway_config();
-    config.lifecycle_day = DAY;
+    config.lifecycle_day = DAY_LENGTH;
     cluster.gateway_with(config).await
 }
 
@@ -77,7 +77,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         "root",
         "secret",
         "--day",
-        &DAY.as_secs().to_string(),
+        &DAY_LENGTH.as_secs().to_string(),
     ]);
     let server_task = tokio::spawn(server.run(std::future::pending()));
     let output = tokio::select! {
@@ -157,7 +157,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     for key in &keys {
         put(&gateway, key, vec![1]).await.unwrap();
     }
-    let keys_exist = async || {
+    let which_keys_exist = async || {
         let reads = keys
             .iter()
             .map(|key| async { read(&gateway, key, ReadRange::All).await.is_ok() });
@@ -193,7 +193,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
 
     // Jump a year ahead of the real clock, so that cluster time advances only when the test sets
     // it.
-    let day_ms = DAY.as_millis() as u64;
+    let day_ms = DAY_LENGTH.as_millis() as u64;
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster
         .run_command(ClusterCommand::SetTime {
@@ -227,9 +227,9 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     let progress = wait_for_scan(&gateway, group, midnight_ms).await;
     assert_eq!((progress.rows, progress.removed), (3, 1));
     assert_eq!(
-        keys_exist().await,
+        which_keys_exist().await,
         [true, true, false],
-        "the checkpoint should skip the first two keys"
+        "the scan should resume after the checkpoint, and so keep the first two keys"
     );
 
     cluster
@@ -239,7 +239,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
         .await;
     let progress = wait_for_scan(&gateway, group, midnight_ms + day_ms).await;
     assert_eq!((progress.rows, progress.removed), (2, 2));
-    assert_eq!(keys_exist().await, [false; 3]);
+    assert_eq!(which_keys_exist().await, [false; 3]);
     drop(lifecycle_task);
     gateway.shutdown().await;
 }

@@ -132,9 +132,9 @@ async fn client_fails_over_from_stopping_gateway() {
         PutOptions::default(),
     );
     model.hang_next_write.store(true, Relaxed);
-    let mut long_put = Box::pin(client.put_object("photos", "long", &body, &options));
+    let mut hanging_put = Box::pin(client.put_object("photos", "long", &body, &options));
     tokio::select! {
-        result = &mut long_put => panic!("{result:?}"),
+        result = &mut hanging_put => panic!("{result:?}"),
         () = eventually("the object is stored", || model.put_count.load(Relaxed) == 1) => {}
     }
     let first_gateway_status = first_gateway.status.clone();
@@ -148,7 +148,7 @@ async fn client_fails_over_from_stopping_gateway() {
         }
     };
     tokio::select! {
-        result = &mut long_put => panic!("{result:?}"),
+        result = &mut hanging_put => panic!("{result:?}"),
         failover_result = timeout(rdma_front::scaled(Duration::from_secs(30)), failover) => failover_result.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
@@ -157,7 +157,7 @@ async fn client_fails_over_from_stopping_gateway() {
         "the request in progress should continue"
     );
     client.disconnect().await;
-    let result = long_put.await;
+    let result = hanging_put.await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     timeout(rdma_front::scaled(Duration::from_secs(30)), stop_task)
         .await

@@ -22,13 +22,13 @@ use tokio::sync::oneshot;
 
 const ROOT: (&str, &str) = ("root", "secret");
 const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
-const MODES: [PutMode; 3] = [PutMode::Auto, PutMode::Push, PutMode::Pull];
+const PUT_MODES: [PutMode; 3] = [PutMode::Auto, PutMode::Push, PutMode::Pull];
 
 pub struct ClusterFixture {
     cluster: Cluster,
     gateway: Gateway,
     pub http_address: SocketAddr,
-    listener: RdmaTestServer,
+    rdma_listener: RdmaTestServer,
     stop_tx: oneshot::Sender<()>,
     server_task: tokio::task::JoinHandle<()>,
 }
@@ -57,14 +57,14 @@ impl ClusterFixture {
             cluster,
             gateway,
             http_address,
-            listener: rdma_server,
+            rdma_listener: rdma_server,
             stop_tx,
             server_task,
         }
     }
 
     pub async fn client(&self, provider: Provider) -> Client {
-        let mut config = self.listener.config(provider, ROOT);
+        let mut config = self.rdma_listener.config(provider, ROOT);
         config.pool_bytes = 160 << 20;
         Client::connect(config).await.unwrap()
     }
@@ -83,8 +83,8 @@ impl ClusterFixture {
     }
 
     pub async fn stop(self) {
-        self.listener.wait_until_idle().await;
-        self.listener.stop().await;
+        self.rdma_listener.wait_until_idle().await;
+        self.rdma_listener.stop().await;
         let _ = self.stop_tx.send(());
         self.server_task.await.unwrap();
         self.gateway.shutdown().await;
@@ -119,7 +119,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
         assert_eq!(client.transport().await.unwrap(), provider.to_string());
         for size in [0, 1, 4 << 10, 64 << 10, 1 << 20, 32 << 20] {
             let bytes = pattern(size as u64 + 1, size);
-            for mode in MODES {
+            for mode in PUT_MODES {
                 if size == 32 << 20 && mode == PutMode::Auto {
                     continue;
                 }
@@ -212,13 +212,13 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
     fixture.stop().await;
 }
 
-/// Transfers must use the caller's own buffers, because the client's pool is far too small for
-/// these objects.
+/// Transfers must work with caller-provided buffers, even if the objects are far larger than the
+/// client's pool.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_memory_is_used_in_place() {
     let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
-        let mut config = fixture.listener.config(provider, ROOT);
+        let mut config = fixture.rdma_listener.config(provider, ROOT);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
         let mut transferred_bytes = 0;
@@ -227,7 +227,7 @@ async fn caller_memory_is_used_in_place() {
             let source = client
                 .adopt_bytes(bytes.clone().into_boxed_slice())
                 .freeze();
-            for mode in MODES {
+            for mode in PUT_MODES {
                 let key = format!("own-{provider}-{size}-{mode:?}");
                 let options = PutOptions {
                     mode,
@@ -270,7 +270,7 @@ async fn caller_memory_is_used_in_place() {
         for cancel_after_ms in [0, 1, 3, 10] {
             let cancel_delay = Duration::from_millis(cancel_after_ms);
             let options = PutOptions::default();
-            let put_future = client.put_object("bucket", "given-up", &source, &options);
+            let put_future = client.put_object("bucket", "cancelled", &source, &options);
             let _ = tokio::time::timeout(cancel_delay, put_future).await;
             let destination = client.adopt_bytes(vec![0; 5 << 20].into_boxed_slice());
             let key = format!("own-{provider}-{}-Pull", 5 << 20);
@@ -395,7 +395,7 @@ async fn conditions_checksums_and_headers_match_s3() {
             "MetadataTooLarge",
         ),
     ] {
-        for mode in MODES {
+        for mode in PUT_MODES {
             let options = PutOptions {
                 mode,
                 ..options.clone()
@@ -467,11 +467,11 @@ async fn conditions_checksums_and_headers_match_s3() {
         )
         .await;
     assert_eq!(error_code(result.unwrap_err()), "PreconditionFailed");
-    let mismatch_error = client
+    let etag_mismatch_error = client
         .delete_object("bucket", "k", &Precondition::Match(vec![wrong_etag]))
         .await
         .unwrap_err();
-    assert_eq!(error_code(mismatch_error), "PreconditionFailed");
+    assert_eq!(error_code(etag_mismatch_error), "PreconditionFailed");
     client
         .delete_object("bucket", "k", &Precondition::Match(vec![put_result.etag]))
         .await
@@ -630,7 +630,7 @@ async fn listings_stream_and_uploads_complete() {
         )
         .await;
     assert_eq!(result.unwrap_err().code(), Some("InvalidPartOrder"));
-    let too_many_parts: Vec<NamedPart> = (1..=1000)
+    let parts_never_uploaded: Vec<NamedPart> = (1..=1000)
         .map(|number| NamedPart {
             number,
             ..parts[0].clone()
@@ -641,14 +641,14 @@ async fn listings_stream_and_uploads_complete() {
             "bucket",
             "big",
             &upload_id,
-            &too_many_parts,
+            &parts_never_uploaded,
             &CompleteOptions::default(),
         )
         .await;
     assert_eq!(
         result.unwrap_err().code(),
         Some("InvalidPart"),
-        "a list of 1,000 parts should arrive across several messages"
+        "the gateway should receive and validate a list of 1,000 parts, which spans several messages"
     );
     let options = CompleteOptions {
         size: Some((10 << 20) + 1000),
@@ -744,7 +744,7 @@ async fn calls_fall_back_to_http_without_rdma() {
     assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes);
     assert!(read(&client, "http", 10, Range::Last(10)).await.unwrap() == bytes[299_990..]);
     let rdma_client = fixture.client(Provider::Tcp).await;
-    let native_head = rdma_client
+    let rdma_head = rdma_client
         .head_object("bucket", "http", &GetOptions::default())
         .await
         .unwrap();
@@ -760,9 +760,9 @@ async fn calls_fall_back_to_http_without_rdma() {
             http_head.object.modified_ms / 1000
         ),
         (
-            native_head.object.etag,
-            native_head.object.size,
-            native_head.object.modified_ms / 1000
+            rdma_head.object.etag,
+            rdma_head.object.size,
+            rdma_head.object.modified_ms / 1000
         )
     );
     let listing = client
@@ -1003,11 +1003,11 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         .unwrap()
         .unwrap();
     let mut raw_client =
-        rdma_front::RawClient::log_in(&fixture.listener.tcp, ("alice", "alice-secret"))
+        rdma_front::RawClient::log_in(&fixture.rdma_listener.tcp, ("alice", "alice-secret"))
             .await
             .unwrap();
     let client = fixture
-        .listener
+        .rdma_listener
         .client(Provider::Shm, ("alice", "alice-secret"))
         .await;
     metadata

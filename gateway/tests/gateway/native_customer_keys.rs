@@ -23,7 +23,7 @@ use tenfour_rdma::Provider;
 use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
 
 const ROOT: (&str, &str) = ("root", "secret");
-const KEY: CustomerKey = CustomerKey([0; 32]);
+const CUSTOMER_KEY: CustomerKey = CustomerKey([0; 32]);
 const ALGORITHM_HEADER: &str = "x-amz-server-side-encryption-customer-algorithm";
 
 async fn connect_with_key(
@@ -38,7 +38,7 @@ async fn connect_with_key(
 }
 
 /// Builds an HTTP request with the SSE-C headers for `CUSTOMER_KEY`.
-fn http_request(method: &'static str, key: &str) -> TestRequest {
+fn sse_c_http_request(method: &'static str, key: &str) -> TestRequest {
     TestRequest::new(method, &format!("/bucket/{key}"), ROOT)
         .header(ALGORITHM_HEADER, "AES256")
         .header(
@@ -88,25 +88,25 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             ..cluster.gateway_config()
         })
         .await;
-    let ((http_address, server_task), listener) = (
+    let ((http_address, server_task), rdma_server) = (
         serve(&gateway).await,
         RdmaTestServer::for_gateway(gateway.clone()).await,
     );
     let (bytes, put_options) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
-    let put_response = http_request("PUT", "theirs")
+    let put_response = sse_c_http_request("PUT", "theirs")
         .body("hello")
         .send(http_address)
         .await;
     assert!(put_response.status.is_success(), "{}", put_response.text());
     for provider in PROVIDERS {
-        let client = connect_with_key(listener.config(provider, ROOT), KEY)
+        let client = connect_with_key(rdma_server.config(provider, ROOT), CUSTOMER_KEY)
             .await
             .unwrap();
         let wrong_key_client =
-            connect_with_key(listener.config(provider, ROOT), CustomerKey([1; 32]))
+            connect_with_key(rdma_server.config(provider, ROOT), CustomerKey([1; 32]))
                 .await
                 .unwrap();
-        let keyless_client = listener.client(provider, ROOT).await;
+        let keyless_client = rdma_server.client(provider, ROOT).await;
         assert_eq!(
             read(&client, ("bucket", "theirs"), Range::All)
                 .await
@@ -131,9 +131,9 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .unwrap();
         let mut parts = Vec::new();
         for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
-            for wrong_client in [&wrong_key_client, &keyless_client] {
-                let content = buffer_with(wrong_client, b"x").await;
-                let result = wrong_client
+            for client_without_valid_key in [&wrong_key_client, &keyless_client] {
+                let content = buffer_with(client_without_valid_key, b"x").await;
+                let result = client_without_valid_key
                     .upload_part("bucket", key, &upload_id, number, &content, &put_options)
                     .await;
                 assert_eq!(error_code(result), "InvalidRequest");
@@ -166,7 +166,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 "{key}"
             );
             assert!(
-                http_request("GET", key)
+                sse_c_http_request("GET", key)
                     .send(http_address)
                     .await
                     .body
@@ -185,17 +185,21 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 ),
                 (length as u64, Some("AES256"))
             );
-            for (wrong_client, expected_code) in [
+            for (client_without_valid_key, expected_code) in [
                 (&wrong_key_client, "AccessDenied"),
                 (&keyless_client, "InvalidRequest"),
             ] {
                 assert_eq!(
-                    error_code(read(wrong_client, ("bucket", key), Range::All).await),
+                    error_code(read(client_without_valid_key, ("bucket", key), Range::All).await),
                     expected_code,
                     "{key}"
                 );
                 assert_eq!(
-                    error_code(wrong_client.head_object("bucket", key, &get_options).await),
+                    error_code(
+                        client_without_valid_key
+                            .head_object("bucket", key, &get_options)
+                            .await
+                    ),
                     expected_code,
                     "{key}"
                 );
@@ -250,20 +254,20 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .await
             .unwrap();
     }
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
     server_task.abort();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_requires_encrypted_connection() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
         config.encryption = WireEncryption::Never;
     })
     .await;
     for provider in PROVIDERS {
-        let config = || listener.config(provider, ALICE);
+        let config = || rdma_server.config(provider, ALICE);
         for (config, reason) in [
             (config(), "supports only plain text"),
             (
@@ -281,10 +285,10 @@ async fn customer_key_requires_encrypted_connection() {
                 "is unencrypted",
             ),
         ] {
-            let error_message = error_code(connect_with_key(config, KEY).await);
+            let error_message = error_code(connect_with_key(config, CUSTOMER_KEY).await);
             assert!(error_message.contains(reason), "{error_message}");
         }
-        let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
+        let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .ok()
             .unwrap();
@@ -299,7 +303,7 @@ async fn customer_key_requires_encrypted_connection() {
             .send(&ToGateway::RequestWithKey {
                 id: 1,
                 request,
-                key: KEY,
+                key: CUSTOMER_KEY,
             })
             .await;
         let Some(ToClient::Reply {
@@ -313,7 +317,7 @@ async fn customer_key_requires_encrypted_connection() {
             "{error}"
         );
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 /// Sets a bucket policy that denies all object actions under `condition`.
@@ -340,8 +344,8 @@ async fn set_deny_policy(model: &Model, condition: Value) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_can_require_encrypted_connection_and_key() {
     let model = model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let config = || listener.config(Provider::Tcp, ALICE);
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let config = || rdma_server.config(Provider::Tcp, ALICE);
     let clients = [
         Client::connect(config()).await.unwrap(),
         Client::connect(ClientConfig {
@@ -350,7 +354,7 @@ async fn policies_can_require_encrypted_connection_and_key() {
         })
         .await
         .unwrap(),
-        connect_with_key(config(), KEY).await.unwrap(),
+        connect_with_key(config(), CUSTOMER_KEY).await.unwrap(),
     ];
     for (condition, expected) in [
         (
@@ -381,5 +385,5 @@ async fn policies_can_require_encrypted_connection_and_key() {
         }
     }
     drop(clients);
-    listener.stop().await;
+    rdma_server.stop().await;
 }
