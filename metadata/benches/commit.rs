@@ -2,8 +2,8 @@
 //! loopback TCP with real flushes.
 //!
 //! Run with `cargo bench -p tenfour-metadata` (or `--profile release`). For 1, 16 and 64 concurrent
-//! callers, it prints operations per second, median latency, and the total CPU time per operation
-//! of the caller and all three replicas.
+//! callers, the benchmark prints operations per second, median latency, and the total CPU time per
+//! operation of the caller and all three replicas.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -96,7 +96,7 @@ async fn run() {
     tokio::time::sleep(idle_period).await;
     let cpu_fraction = (cpu_time() - cpu_before).as_secs_f64() / idle_period.as_secs_f64();
     println!(
-        "idle: 3 replicas, 3 groups and a client use {:.2} % of a core",
+        "idle: 3 replicas with 3 metadata groups, and one client, together use {:.2} % of a core",
         cpu_fraction * 100.0
     );
 
@@ -115,8 +115,8 @@ async fn run() {
     for caller_count in [1, 16, 64] {
         measure("read", caller_count, &caller, Caller::read).await;
     }
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let peak_memory = status
+    let process_status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let peak_memory = process_status
         .lines()
         .find(|line| line.starts_with("VmHWM"))
         .unwrap_or("VmHWM: unknown")
@@ -236,15 +236,15 @@ where
     F: Fn(Arc<Caller>, usize, u64) -> R + Copy + Send + 'static,
     R: Future<Output = ()> + Send,
 {
-    let (cpu_before, started) = (cpu_time(), Instant::now());
+    let (cpu_before, started_at) = (cpu_time(), Instant::now());
     let tasks = (0..caller_count).map(|caller_id| {
         let caller = Arc::clone(caller);
         tokio::spawn(async move {
             let mut latencies = Vec::new();
-            while started.elapsed() < RUN_DURATION {
-                let call_started = Instant::now();
+            while started_at.elapsed() < RUN_DURATION {
+                let call_started_at = Instant::now();
                 operation(Arc::clone(&caller), caller_id, latencies.len() as u64).await;
-                latencies.push(call_started.elapsed());
+                latencies.push(call_started_at.elapsed());
             }
             latencies
         })
@@ -252,7 +252,7 @@ where
     let latencies = futures::future::try_join_all(tasks)
         .await
         .expect("a caller task panicked");
-    let (elapsed, cpu_elapsed) = (started.elapsed(), cpu_time() - cpu_before);
+    let (elapsed, cpu_elapsed) = (started_at.elapsed(), cpu_time() - cpu_before);
     let mut latencies: Vec<Duration> = latencies.into_iter().flatten().collect();
     latencies.sort_unstable();
     let operation_count = latencies.len().max(1);
@@ -266,7 +266,7 @@ where
     );
 }
 
-/// User and system time of this process.
+/// Returns the user and system CPU time that this process has used.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default();

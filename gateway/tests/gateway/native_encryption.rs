@@ -15,8 +15,8 @@ use tenfour_rdma::{
 use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
-/// Returns a client configuration for `endpoint`.
-fn client_config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig {
+/// Returns the configuration of a client that logs in to `endpoint` as Alice and never retries.
+fn single_attempt_config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig {
     let mut config = ClientConfig::new(ALICE.0, ALICE.1);
     (config.endpoints, config.encryption) = (vec![endpoint], encryption);
     config.retry.attempts_max = 1;
@@ -33,11 +33,14 @@ async fn data_and_object_keys_are_encrypted_on_the_wire() {
         .flat_map(|index| index.wrapping_mul(0x9e37_79b9).to_le_bytes())
         .collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
-    for (encryption, is_readable) in [(Always, false), (Never, true)] {
+    for (encryption, is_plaintext_on_wire) in [(Always, false), (Never, true)] {
         let recorder = RecordingProxy::start(address).await;
-        let client = Client::connect(client_config(Endpoint::Tcp(recorder.address), encryption))
-            .await
-            .unwrap();
+        let client = Client::connect(single_attempt_config(
+            Endpoint::Tcp(recorder.address),
+            encryption,
+        ))
+        .await
+        .unwrap();
         // The small PUT is sent inline in a request slot. The gateway fetches the large one from
         // the client's memory with an RDMA READ.
         for size in [2_000, data.len()] {
@@ -51,12 +54,12 @@ async fn data_and_object_keys_are_encrypted_on_the_wire() {
         }
         assert_eq!(
             recorder.count_leaked_chunks(&data) > 0,
-            is_readable,
+            is_plaintext_on_wire,
             "{encryption}"
         );
         assert_eq!(
             recorder.count_leaked_chunks(key.as_bytes()) > 0,
-            is_readable,
+            is_plaintext_on_wire,
             "{encryption}"
         );
     }
@@ -69,14 +72,14 @@ async fn customer_key_forces_encryption_on_loopback() {
     let Endpoint::Tcp(address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
-    let (recorder, key) = (
+    let (recorder, key_bytes) = (
         RecordingProxy::start(address).await,
         *blake3::hash(b"a key").as_bytes(),
     );
-    let customer_key = Some(CustomerKey(key));
+    let customer_key = Some(CustomerKey(key_bytes));
     let client = Client::connect(ClientConfig {
         customer_key,
-        ..client_config(Endpoint::Tcp(recorder.address), Auto)
+        ..single_attempt_config(Endpoint::Tcp(recorder.address), Auto)
     });
     let client = client.await.unwrap();
     // The PUT sends the customer key in a request slot, and the HEAD sends it in a message.
@@ -85,12 +88,12 @@ async fn customer_key_forces_encryption_on_loopback() {
         .head_object("photos", "k", &GetOptions::default())
         .await
         .unwrap();
-    assert_eq!(recorder.count_leaked_chunks(&key), 0);
+    assert_eq!(recorder.count_leaked_chunks(&key_bytes), 0);
     rdma_server.stop().await;
 }
 
 /// The gateway encrypts data before writing it into the client's memory, and the client decrypts it
-/// there. This test also runs over verbs if an RDMA device is present.
+/// in place. This test also runs over verbs if an RDMA device is present.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_one_sided_writes_round_trip() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
@@ -99,9 +102,12 @@ async fn encrypted_one_sided_writes_round_trip() {
         .collect();
     let verbs_provider = rdma_server.verbs_endpoint.as_ref().map(|_| Provider::Verbs);
     for provider in [Provider::Shm].into_iter().chain(verbs_provider) {
-        let client = Client::connect(client_config(rdma_server.endpoint(provider), Always))
-            .await
-            .unwrap();
+        let client = Client::connect(single_attempt_config(
+            rdma_server.endpoint(provider),
+            Always,
+        ))
+        .await
+        .unwrap();
         // Cover inline and chunked transfers.
         for length in [0, 1, 10_000, 70_000, bytes.len()] {
             let key = format!("{provider}-{length}");
@@ -117,7 +123,7 @@ async fn encrypted_one_sided_writes_round_trip() {
         }
         // A client without encryption reads the same data.
         let plaintext_client =
-            Client::connect(client_config(rdma_server.endpoint(provider), Never))
+            Client::connect(single_attempt_config(rdma_server.endpoint(provider), Never))
                 .await
                 .unwrap();
         let destination = plaintext_client.buffer(70_000).await.unwrap();
@@ -132,8 +138,8 @@ async fn encrypted_one_sided_writes_round_trip() {
     rdma_server.stop().await;
 }
 
-/// Clients without encryption are served unless the operator forbids it, and a client that requires
-/// encryption cannot be downgraded.
+/// The gateway serves unencrypted connections unless it is configured to require encryption. A
+/// client that requires encryption never falls back to plaintext.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_side_can_require_encryption() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
@@ -142,7 +148,7 @@ async fn either_side_can_require_encryption() {
     .await;
     let endpoint = rdma_server.endpoint(Provider::Tcp);
     store(
-        &Client::connect(client_config(endpoint.clone(), Auto))
+        &Client::connect(single_attempt_config(endpoint.clone(), Auto))
             .await
             .unwrap(),
         "k",
@@ -150,7 +156,7 @@ async fn either_side_can_require_encryption() {
     )
     .await
     .unwrap();
-    let error = Client::connect(client_config(endpoint.clone(), Never))
+    let error = Client::connect(single_attempt_config(endpoint.clone(), Never))
         .await
         .err()
         .unwrap();
@@ -165,10 +171,13 @@ async fn either_side_can_require_encryption() {
     )
     .await
     .unwrap();
-    let error = Client::connect(client_config(rdma_server.endpoint(Provider::Shm), Never))
-        .await
-        .err()
-        .unwrap();
+    let error = Client::connect(single_attempt_config(
+        rdma_server.endpoint(Provider::Shm),
+        Never,
+    ))
+    .await
+    .err()
+    .unwrap();
     assert!(
         error.to_string().contains("supports only plain text"),
         "{error}"
@@ -181,7 +190,7 @@ async fn either_side_can_require_encryption() {
     .await;
     let endpoint = rdma_server.endpoint(Provider::Tcp);
     drop(connect_unauthenticated(&open_domain(Provider::Tcp), &endpoint).await);
-    let error = Client::connect(client_config(endpoint, Always))
+    let error = Client::connect(single_attempt_config(endpoint, Always))
         .await
         .err()
         .unwrap();
@@ -192,8 +201,9 @@ async fn either_side_can_require_encryption() {
     rdma_server.stop().await;
 }
 
-/// Starts a man-in-the-middle proxy. The handshake key for gateway connections is public, so anyone
-/// can open an encrypted connection to each side and relay the messages.
+/// Starts a man-in-the-middle proxy. The handshake key for gateway connections is public, so the
+/// proxy can open one encrypted connection to the client and another to the gateway, and relay
+/// messages between them.
 async fn start_reencrypting_proxy(
     gateway_endpoint: Endpoint,
     encryption: WireEncryption,
@@ -240,7 +250,7 @@ async fn login_detects_man_in_the_middle() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let proxy_endpoint =
         start_reencrypting_proxy(rdma_server.endpoint(Provider::Tcp), Always).await;
-    let connect_error = Client::connect(client_config(proxy_endpoint, Auto))
+    let connect_error = Client::connect(single_attempt_config(proxy_endpoint, Auto))
         .await
         .err()
         .unwrap();
@@ -252,11 +262,11 @@ async fn login_detects_man_in_the_middle() {
     // the proxy can read them.
     let proxy_endpoint = start_reencrypting_proxy(rdma_server.endpoint(Provider::Tcp), Never).await;
     drop(
-        Client::connect(client_config(proxy_endpoint.clone(), Auto))
+        Client::connect(single_attempt_config(proxy_endpoint.clone(), Auto))
             .await
             .unwrap(),
     );
-    let connect_error = Client::connect(client_config(proxy_endpoint, Always))
+    let connect_error = Client::connect(single_attempt_config(proxy_endpoint, Always))
         .await
         .err()
         .unwrap();

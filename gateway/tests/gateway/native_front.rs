@@ -1,5 +1,5 @@
 //! Tests logins, framing and memory safety of S3 over RDMA. The backend is the in-memory reference
-//! model, and raw clients deliberately violate the protocol.
+//! model, and low-level test clients (`RawClient`) deliberately violate the protocol.
 
 use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
@@ -76,8 +76,9 @@ fn head_operation() -> Operation {
     Operation::Head(Read::default())
 }
 
-/// Builds the contents of an inline request slot: frame header, message and body.
-fn slot_contents(
+/// Builds what a client writes into a request slot (a buffer in the gateway's memory) for an inline
+/// PUT: frame header, message and body.
+fn build_slot_contents(
     raw_client: &mut RawClient,
     request_id: u32,
     request: Request,
@@ -104,10 +105,10 @@ pub async fn store(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_requires_secret_key_and_failures_are_indistinguishable() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         assert!(
-            RawClient::log_in(&listener.endpoint(provider), ALICE)
+            RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
                 .await
                 .is_ok()
         );
@@ -118,7 +119,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
             ("", "x"),
             (&"A".repeat(500), "x"),
         ] {
-            let error = RawClient::log_in(&listener.endpoint(provider), user)
+            let error = RawClient::log_in(&rdma_server.endpoint(provider), user)
                 .await
                 .err()
                 .unwrap();
@@ -133,7 +134,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         let domain = rdma_front::open_domain(provider);
         for date in ["19700101", "nonsense", "99999999"] {
             let (connection, client_greeting, server_greeting) =
-                connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+                connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
             let secrets = derive_secrets(
                 &connection,
                 (&client_greeting, &server_greeting),
@@ -149,7 +150,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         // A recorded login is valid only on the connection for which it was computed.
         let date = current_utc_date();
         let (first_connection, client_greeting, server_greeting) =
-            connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+            connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
         let recorded_login = login_request(
             &derive_secrets(
                 &first_connection,
@@ -161,7 +162,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
             &date,
         );
         let (second_connection, ..) =
-            connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+            connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
         assert!(matches!(
             send_login(&second_connection, &recorded_login).await,
             Some(LoginResponse::Rejected(_))
@@ -172,11 +173,11 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         ));
     }
     assert!(matches!(
-        Client::connect(listener.config(Provider::Tcp, ("ALICE", "wrong"))).await,
+        Client::connect(rdma_server.config(Provider::Tcp, ("ALICE", "wrong"))).await,
         Err(Error::Refused(error)) if error.code == "AccessDenied"
     ));
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 /// Rejecting an unknown user must take as long as rejecting a wrong secret key. The median times
@@ -187,8 +188,8 @@ async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
     let domain = rdma_front::open_domain(Provider::Tcp);
     let mut durations_by_case = [Vec::new(), Vec::new()];
     for iteration in 0..60 {
-        let case = iteration % 2;
-        let user = [("ALICE", "wrong"), ("NOBODY", "wrong")][case];
+        let case_index = iteration % 2;
+        let user = [("ALICE", "wrong"), ("NOBODY", "wrong")][case_index];
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.tcp).await;
         let date = current_utc_date();
@@ -207,7 +208,7 @@ async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
             send_login(&connection, &login).await,
             Some(LoginResponse::Rejected(_))
         ));
-        durations_by_case[case].push(started_at.elapsed());
+        durations_by_case[case_index].push(started_at.elapsed());
     }
     let [wrong_secret_time, unknown_user_time] = durations_by_case.map(|mut durations| {
         durations.sort_unstable();
@@ -250,8 +251,8 @@ async fn silent_or_malformed_client_is_disconnected() {
             .unwrap();
     }
     rdma_server.wait_until_idle().await;
-    // The number of unauthenticated connections is limited. A new connection evicts the one that
-    // has been idle the longest.
+    // The number of unauthenticated connections is limited. At the limit, a new connection evicts
+    // the unauthenticated connection that has been idle the longest.
     let domain = rdma_front::open_domain(Provider::Tcp);
     let mut silent_connections = Vec::new();
     for _ in 0..8 {
@@ -274,9 +275,9 @@ async fn silent_or_malformed_client_is_disconnected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tampered_or_out_of_sequence_frame_ends_session() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
-        let endpoint = listener.endpoint(provider);
+        let endpoint = rdma_server.endpoint(provider);
         // A frame with one flipped bit, at various positions.
         for byte_index in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
             let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
@@ -316,7 +317,7 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
         raw_client
             .assert_frame_causes_disconnect(second_frame)
             .await;
-        // A frame from the gateway that is sent back to it.
+        // A reply frame that the client sends back to the gateway.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut reflecting_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         reflecting_client
@@ -351,8 +352,8 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
             .assert_frame_causes_disconnect([&frame_header[..], &[1, 200, 200]].concat())
             .await;
     }
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -360,19 +361,22 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
     let data = b"some object data";
     for trusts_network in [false, true] {
         let model = model_with_bucket().await;
-        let listener =
+        let rdma_server =
             RdmaTestServer::start(model, |config| config.trusts_network = trusts_network).await;
         for provider in PROVIDERS {
-            let is_offered = trusts_network || provider == Provider::Shm;
-            for (digested_data, is_stored) in [(&data[..], is_offered), (b"other data", false)] {
-                let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
+            let is_crc_accepted = trusts_network || provider == Provider::Shm;
+            for (checksummed_data, should_be_stored) in
+                [(&data[..], is_crc_accepted), (b"other data", false)]
+            {
+                let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
                     .await
                     .unwrap();
                 let mut operation = put_operation(data, data.len() as u64, TransferMode::Inline);
                 if let Operation::Put { content, .. } = &mut operation {
-                    content.digest = crc64_digest(tenfour_erasure::crc64(digested_data));
+                    content.digest = crc64_digest(tenfour_erasure::crc64(checksummed_data));
                 }
-                let contents = slot_contents(&mut raw_client, 1, request("key", operation), data);
+                let contents =
+                    build_slot_contents(&mut raw_client, 1, request("key", operation), data);
                 let (slot, source) = (
                     raw_client.welcome.slots[0],
                     raw_client.frozen_buffer(&contents).await,
@@ -383,11 +387,11 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
                     .await
                     .unwrap();
                 let Some(ToClient::Reply { result, .. }) = raw_client.receive().await else {
-                    panic!("no reply")
+                    panic!("expected a Reply message from the gateway")
                 };
-                assert_eq!(result.is_ok(), is_stored, "{provider}: {result:?}");
+                assert_eq!(result.is_ok(), should_be_stored, "{provider}: {result:?}");
             }
-            let client = listener.client(provider, ALICE).await;
+            let client = rdma_server.client(provider, ALICE).await;
             store(&client, "key", data).await.unwrap();
             for range in [Range::All, Range::Last(4)] {
                 let options = GetOptions {
@@ -437,13 +441,13 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         // Write to a slot twice. The first write revokes the slot's access grant.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw_client.welcome.slots[0];
-        let bytes = slot_contents(
+        let contents = build_slot_contents(
             &mut raw_client,
             1,
             request("slot", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hello",
         );
-        let source = raw_client.frozen_buffer(&bytes).await;
+        let source = raw_client.frozen_buffer(&contents).await;
         raw_client
             .connection
             .write(source.clone(), slot.remote, Some(0))
@@ -483,13 +487,13 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             .unwrap();
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw_client.welcome.slots[0];
-        let bytes = slot_contents(
+        let contents = build_slot_contents(
             &mut raw_client,
             1,
             request("cut", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hell",
         );
-        let source = raw_client.frozen_buffer(&bytes).await;
+        let source = raw_client.frozen_buffer(&contents).await;
         raw_client
             .connection
             .write(source, slot.remote, Some(0))
@@ -508,13 +512,13 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             }) => next_slot,
             other => panic!("{other:?}"),
         };
-        let bytes = slot_contents(
+        let contents = build_slot_contents(
             &mut raw_client,
             2,
             request("forged", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hallo",
         );
-        let source = raw_client.frozen_buffer(&bytes).await;
+        let source = raw_client.frozen_buffer(&contents).await;
         raw_client
             .connection
             .write(source, next_slot.remote, Some(0))
@@ -576,7 +580,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     rdma_server.stop().await;
 }
 
-async fn assert_isolation(providers: &[Provider]) {
+async fn assert_users_are_isolated(providers: &[Provider]) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
         let alice_client = rdma_server.client(provider, ALICE).await;
@@ -595,14 +599,14 @@ async fn assert_isolation(providers: &[Provider]) {
         let victim_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
-        let slot = victim_client.welcome.slots[0].remote;
+        let victim_slot = victim_client.welcome.slots[0].remote;
         for user in [ALICE, BOB] {
             let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
                 .await
                 .unwrap();
             let source = raw_client.frozen_buffer(&[9; 64]).await;
             assert_eq!(
-                raw_client.connection.write(source, slot, None).await,
+                raw_client.connection.write(source, victim_slot, None).await,
                 Err(OperationError::RemoteAccess)
             );
             let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
@@ -611,7 +615,13 @@ async fn assert_isolation(providers: &[Provider]) {
             let destination = raw_client.domain.pool().lease(64).await.unwrap();
             let read_result = raw_client
                 .connection
-                .read(destination, Remote { bytes: 64, ..slot })
+                .read(
+                    destination,
+                    Remote {
+                        bytes: 64,
+                        ..victim_slot
+                    },
+                )
                 .await;
             assert!(
                 matches!(read_result, Err(OperationError::RemoteAccess)),
@@ -625,7 +635,7 @@ async fn assert_isolation(providers: &[Provider]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_cannot_access_each_others_objects_or_memory() {
-    assert_isolation(&PROVIDERS).await;
+    assert_users_are_isolated(&PROVIDERS).await;
 }
 
 /// Asserts that RDMA WRITEs to a slot's address with random remote keys are denied. Each attempt
@@ -742,7 +752,7 @@ async fn revoked_user_is_disconnected_within_a_second() {
         while measure_time_to_disconnect(change).await >= Duration::from_secs(1) {
             assert!(
                 started_at.elapsed() < Duration::from_secs(60),
-                "the revoked user was never disconnected within a second, in 60 s of attempts"
+                "disconnecting a revoked user took at least 1 s in every attempt for 60 s"
             );
         }
     }
@@ -754,8 +764,8 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
         let previous_client = rdma_server.client(provider, ALICE).await;
-        let secret = [0xa5; 60_000];
-        futures::future::join_all((0..16).map(|_| store(&previous_client, "secret", &secret)))
+        let secret_data = [0xa5; 60_000];
+        futures::future::join_all((0..16).map(|_| store(&previous_client, "secret", &secret_data)))
             .await;
         let mut large_buffer = previous_client.buffer(6 << 20).await.unwrap();
         large_buffer.fill(0xa5);
@@ -810,10 +820,10 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
             "{reply:?}"
         );
-        // Send an inline PUT without writing its declared body. Direct the RDMA WRITE that notifies
-        // the gateway to the unused end of the slot instead.
+        // Send an inline PUT without writing its declared body. The gateway is notified by an RDMA
+        // WRITE with an immediate value, so aim that write at the unused end of the slot.
         let slot = raw_client.welcome.slots[0].remote;
-        let contents = slot_contents(
+        let contents = build_slot_contents(
             &mut raw_client,
             2,
             request(
@@ -822,12 +832,12 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
             &[0; 1000],
         );
-        let slot_header = raw_client
+        let frame_without_body = raw_client
             .frozen_buffer(&contents[..contents.len() - 1000])
             .await;
         raw_client
             .connection
-            .write(slot_header, slot, None)
+            .write(frame_without_body, slot, None)
             .await
             .unwrap();
         let filler = raw_client.frozen_buffer(&vec![9; contents.len()]).await;
@@ -873,11 +883,11 @@ async fn granted_memory_is_zeroed() {
     assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
-/// Starts a proxy that forwards the client's first `max_bytes`, and holds back the rest until the
-/// returned sender fires.
+/// Starts a proxy that forwards the client's first `ungated_bytes`, and holds back the rest until
+/// the caller sends on the returned channel.
 async fn start_gated_proxy(
     gateway_endpoint: &Endpoint,
-    max_bytes: u64,
+    ungated_bytes: u64,
 ) -> (Endpoint, oneshot::Sender<()>) {
     let Endpoint::Tcp(gateway_address) = *gateway_endpoint else {
         panic!("{gateway_endpoint}")
@@ -892,7 +902,7 @@ async fn start_gated_proxy(
             .unwrap()
             .into_split();
         tokio::spawn(async move { tokio::io::copy(&mut from_gateway, &mut to_client).await });
-        tokio::io::copy(&mut (&mut from_client).take(max_bytes), &mut to_gateway)
+        tokio::io::copy(&mut (&mut from_client).take(ungated_bytes), &mut to_gateway)
             .await
             .unwrap();
         gate_rx.await.unwrap();
@@ -1020,9 +1030,9 @@ async fn killed_client_leaks_nothing() {
     rdma_server.stop().await;
 }
 
-/// Asserts that the gateway leaks no memory after `connection_count` connections per provider,
-/// which end in various ways. After every 100 connections, a client process is also killed during a
-/// PUT.
+/// Asserts that the gateway leaks no memory after `connection_count` connections per provider. The
+/// connections are closed at different stages of a request. After every 100 connections, a client
+/// process is also killed during a PUT.
 async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) {
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
@@ -1059,7 +1069,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                 // Disconnect after a complete PUT.
                 3 => {
                     let slot = raw_client.welcome.slots[0];
-                    let bytes = slot_contents(
+                    let bytes = build_slot_contents(
                         &mut raw_client,
                         1,
                         request("k", put_operation(b"hello", 5, TransferMode::Inline)),
@@ -1087,7 +1097,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
     }
     rdma_server.wait_until_idle().await;
     println!(
-        "the gateway's memory use is back at its baseline after {connection_count} connections on each of {providers:?}"
+        "the gateway's memory use returned to its baseline after {connection_count} connections on each of {providers:?}"
     );
     // The gateway still serves requests.
     let client = rdma_server.client(providers[0], ALICE).await;
@@ -1122,7 +1132,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn users_are_isolated() {
-        assert_isolation(&VERBS_PROVIDERS).await;
+        assert_users_are_isolated(&VERBS_PROVIDERS).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

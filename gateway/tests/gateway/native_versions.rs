@@ -10,7 +10,7 @@ use tenfour_rdma::Provider;
 
 const BUCKET: &str = "bucket";
 
-async fn read(client: &Client, key: &str, version_id: &str) -> Result<Vec<u8>, Error> {
+async fn read_version(client: &Client, key: &str, version_id: &str) -> Result<Vec<u8>, Error> {
     let destination = client.buffer(100).await.unwrap();
     let (buffer, result) = client
         .get_version(BUCKET, key, version_id, destination, &GetOptions::default())
@@ -24,21 +24,21 @@ fn error_code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     result.unwrap_err().code().unwrap_or_default().to_owned()
 }
 
-/// Lists all versions in pages of `limit`, as (key, version id, is latest, is delete marker).
-async fn list_all_versions(
+/// Lists all versions in pages of `page_size`, as (key, version id, is latest, is delete marker).
+async fn list_all_version_pages(
     client: &Client,
     prefix: &str,
-    limit: u64,
+    page_size: u64,
 ) -> Vec<(String, String, bool, bool)> {
     let mut options = ListOptions {
         prefix: prefix.to_owned(),
-        most: limit,
+        most: page_size,
         ..ListOptions::default()
     };
     let mut versions = Vec::new();
     loop {
         let page = client.list_versions(BUCKET, &options).await.unwrap();
-        assert!(page.entries.len() as u64 <= limit);
+        assert!(page.entries.len() as u64 <= page_size);
         for entry in page.entries {
             let VersionEntry::Version {
                 key,
@@ -76,7 +76,10 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         version_ids.push(version_id.unwrap());
     }
     for (id, text) in version_ids.iter().zip(["one", "two"]) {
-        assert_eq!(read(client, key, id).await.unwrap(), text.as_bytes());
+        assert_eq!(
+            read_version(client, key, id).await.unwrap(),
+            text.as_bytes()
+        );
         let head_output = client
             .head_version(BUCKET, key, id, &GetOptions::default())
             .await
@@ -108,11 +111,11 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         "NoSuchKey"
     );
     assert_eq!(
-        error_code(read(client, key, &marker_id).await),
+        error_code(read_version(client, key, &marker_id).await),
         "MethodNotAllowed"
     );
     assert_eq!(
-        error_code(read(client, key, "nonsense").await),
+        error_code(read_version(client, key, "nonsense").await),
         "InvalidArgument"
     );
     let expected = [
@@ -122,11 +125,11 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
     ];
     let expected =
         expected.map(|(id, is_latest, is_marker)| (key.clone(), id.clone(), is_latest, is_marker));
-    for limit in [1, 2, 1000] {
+    for page_size in [1, 2, 1000] {
         assert_eq!(
-            list_all_versions(client, &format!("{prefix}/"), limit).await,
+            list_all_version_pages(client, &format!("{prefix}/"), page_size).await,
             expected,
-            "{limit}"
+            "{page_size}"
         );
     }
     let marker_deletion = client
@@ -141,9 +144,12 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         .delete_version(BUCKET, key, Some(&version_ids[1]), &Precondition::None)
         .await
         .unwrap();
-    assert_eq!(read(client, key, &version_ids[0]).await.unwrap(), b"one");
     assert_eq!(
-        error_code(read(client, key, &version_ids[1]).await),
+        read_version(client, key, &version_ids[0]).await.unwrap(),
+        b"one"
+    );
+    assert_eq!(
+        error_code(read_version(client, key, &version_ids[1]).await),
         "NoSuchVersion"
     );
     // `put_object` and `delete_object`, which take no version id, also work on a versioned bucket.
@@ -161,7 +167,7 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         .await
         .unwrap();
     assert_eq!(
-        list_all_versions(client, &format!("{prefix}/"), 1000)
+        list_all_version_pages(client, &format!("{prefix}/"), 1000)
             .await
             .len(),
         3
@@ -204,7 +210,7 @@ async fn assert_attributes_round_trip(client: &Client, key: &str) {
 async fn versions_are_written_read_listed_and_removed() {
     let fixture = ClusterFixture::start().await;
     let client = fixture.client(Provider::Tcp).await;
-    let put_result = client
+    let unversioned_put_result = client
         .put_version(
             BUCKET,
             "old",
@@ -213,7 +219,7 @@ async fn versions_are_written_read_listed_and_removed() {
         )
         .await;
     assert_eq!(
-        put_result.unwrap().1,
+        unversioned_put_result.unwrap().1,
         None,
         "an unversioned bucket should return no version id"
     );
@@ -231,7 +237,7 @@ async fn versions_are_written_read_listed_and_removed() {
         let transport = client.transport().await.unwrap();
         assert_versioning_works(client, &transport).await;
         assert_attributes_round_trip(client, &format!("tagged-{transport}")).await;
-        assert_eq!(read(client, "old", "null").await.unwrap(), b"old");
+        assert_eq!(read_version(client, "old", "null").await.unwrap(), b"old");
     }
     drop((client, shm_client, http_client));
     fixture.stop().await;

@@ -11,7 +11,11 @@ const ROOT: (&str, &str) = ("root", "secret");
 const TEAM: (&str, &str) = ("team", "team-secret");
 
 /// Puts 1,000 lifecycle rules, each with a prefix of about `prefix_bytes` bytes.
-async fn put_rules(address: SocketAddr, bucket: &str, prefix_bytes: usize) -> TestResponse {
+async fn put_lifecycle_rules(
+    address: SocketAddr,
+    bucket: &str,
+    prefix_bytes: usize,
+) -> TestResponse {
     let rule_xml = |number: u32| {
         format!(
             "<Rule><ID>expire-exports-of-customer-{number:04}</ID><Status>Enabled</Status><Filter><Prefix>{number:0prefix_bytes$}/</Prefix>\
@@ -54,10 +58,10 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
                 .send(address)
                 .await,
         );
-        assert_success(put_rules(address, &format!("team-{number}"), prefix_bytes).await);
+        assert_success(put_lifecycle_rules(address, &format!("team-{number}"), prefix_bytes).await);
     }
     assert_eq!(
-        put_rules(address, "team-0", 1000).await.code(),
+        put_lifecycle_rules(address, "team-0", 1000).await.code(),
         "EntityTooLarge"
     );
     let lifecycle_response = TestRequest::new("GET", "/team-0?lifecycle=", TEAM)
@@ -65,13 +69,13 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
         .await;
     assert_eq!(lifecycle_response.text().matches("<Rule>").count(), 1000);
 
-    let get_error_code = async || {
+    let get_object_error_code = async || {
         TestRequest::new("GET", "/team-5/key", TEAM)
             .send(other_address)
             .await
             .code()
     };
-    assert_eq!(get_error_code().await, "NoSuchKey");
+    assert_eq!(get_object_error_code().await, "NoSuchKey");
     let deny_policy = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::team-5/*"}}"#;
     assert_success(
         TestRequest::new("PUT", "/team-5?policy=", ROOT)
@@ -79,7 +83,7 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
             .send(address)
             .await,
     );
-    assert_eq!(get_error_code().await, "AccessDenied");
+    assert_eq!(get_object_error_code().await, "AccessDenied");
     let form = "Action=CreateUser&Version=2010-05-08&UserName=new";
     let iam_request = TestRequest::new("POST", "/", ROOT)
         .service("iam")

@@ -16,13 +16,13 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
     let gateway = cluster.gateway().await;
     put(&gateway, "b", pattern(3, 200_000)).await.unwrap();
     // Wait for the gateway to publish its stripe watermark (the id below which all its stripes are
-    // committed or abandoned). It does so every second.
+    // committed or abandoned). The watermark is published every second.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
     assert_eq!(
         cluster.stripes().await.len(),
         4,
-        "data replaced after the backup should be retained"
+        "the stripe of an object that was overwritten after the backup should be retained"
     );
 
     let scheduler = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
@@ -54,7 +54,7 @@ async fn manual_backup_succeeds_without_change_log() {
             .await
             .unwrap()
             .newest()
-            .map(|newest| newest.number),
+            .map(|backup| backup.number),
         Some(second_backup.number)
     );
     gateway.shutdown().await;

@@ -1,5 +1,5 @@
-//! Tests reads from nodes that are connected but are overloaded or never respond. Mock nodes count
-//! the fetches.
+//! Tests reads from connected nodes that report overload or never respond. Mock nodes count the
+//! fetches.
 
 use crate::support::harness::{Cluster, assert_reads_back, cluster_key, pattern, put};
 use bytes::Bytes;
@@ -157,11 +157,11 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
         );
         sleep(Duration::from_millis(10)).await;
     }
-    let max_fetches = busy_nodes.iter().map(MockNode::fetch_count).max().unwrap();
-    let backoff_intervals = started_at.elapsed().as_millis() / backoff.as_millis();
+    let max_fetch_count = busy_nodes.iter().map(MockNode::fetch_count).max().unwrap();
+    let elapsed_backoff_intervals = started_at.elapsed().as_millis() / backoff.as_millis();
     assert!(
-        max_fetches as u128 <= backoff_intervals + 5,
-        "a busy node was retried too often: {max_fetches} fetches in {backoff_intervals} backoff intervals"
+        max_fetch_count as u128 <= elapsed_backoff_intervals + 5,
+        "a busy node was retried too often: {max_fetch_count} fetches in {elapsed_backoff_intervals} backoff intervals"
     );
     // Replace the busy mocks with the real nodes. The silent mocks stay, and never respond.
     for (node_id, node) in (0..).zip(busy_nodes) {

@@ -135,23 +135,28 @@ async fn large_object_is_served_from_cached_pages_and_nodes() {
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(3, (33 << 20) + 77);
     put(&gateway, "weights", body.clone()).await.unwrap();
-    let read_range = async |start: usize, end: usize| {
+    let assert_range_reads_back = async |start: usize, end: usize| {
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(read(&gateway, "weights", range).await.unwrap() == body[start..end]);
     };
-    // Cache an unaligned range across two stripes, which the first full read then finds.
+    // Read an unaligned range that spans two stripes twice, so that it is cached. The first read of
+    // the whole object then hits those cached pages.
     for _ in 0..2 {
-        read_range((7 << 20) + 5, (13 << 20) - 9).await;
+        assert_range_reads_back((7 << 20) + 5, (13 << 20) - 9).await;
     }
     assert_eq!(cache_hits(&gateway), 0);
-    read_range(0, body.len()).await;
-    assert_eq!(cache_hits(&gateway), 4, "the whole pages of the range");
-    read_range(0, body.len()).await;
+    assert_range_reads_back(0, body.len()).await;
+    assert_eq!(
+        cache_hits(&gateway),
+        4,
+        "the read should hit the four cache pages that lie entirely within the cached range"
+    );
+    assert_range_reads_back(0, body.len()).await;
     for id in 0..14 {
         cluster.stop_node(id).await;
     }
-    read_range(0, body.len()).await;
-    read_range(999_999, 22_222_222).await;
+    assert_range_reads_back(0, body.len()).await;
+    assert_range_reads_back(999_999, 22_222_222).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -24,7 +24,8 @@ const MIB: usize = 1 << 20;
 /// Plaintext bytes in a full stripe.
 const STRIPE_PLAINTEXT_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKAGE_PLAINTEXT_BYTES;
 
-/// A body to encrypt, its data key, and the address range of the memory that nodes can access.
+/// A request body to encrypt. The other fields are its data key, and the address range of the
+/// gateway's pool, which nodes can access and which must never hold plaintext.
 struct EncryptedBody(Body, DataKey, Range<usize>);
 
 #[async_trait::async_trait]
@@ -55,14 +56,14 @@ impl Source for EncryptedBody {
 }
 
 /// A multipart upload whose parts are all encrypted with the same data key.
-struct Upload {
+struct EncryptedUpload {
     gateway: Gateway,
     key: ObjectKey,
     id: UploadId,
     data_key: DataKey,
 }
 
-impl Upload {
+impl EncryptedUpload {
     async fn create(gateway: &Gateway, key: &str, data_key: &DataKey) -> Self {
         let key = ObjectKey::new(key).unwrap();
         let upload_id = Mutex::new(None);
@@ -156,8 +157,8 @@ impl Upload {
 }
 
 /// Stores an encrypted multipart object with one part for each of `bodies`.
-async fn store(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u8>]) {
-    let upload = Upload::create(gateway, key, data_key).await;
+async fn store_encrypted(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u8>]) {
+    let upload = EncryptedUpload::create(gateway, key, data_key).await;
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(bodies) {
         let put_result = upload
@@ -203,7 +204,7 @@ async fn assert_reads_back(gateway: &Gateway, key: &str, data_key: &DataKey, bod
     let actual = actual.unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(
         actual == body,
-        "{key}: stored {} bytes, read back {} different bytes",
+        "{key}: the data read back differs from the data stored ({} bytes stored, {} bytes read)",
         body.len(),
         actual.len()
     );
@@ -227,7 +228,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
         .chain([(64 << 10) + 1, 25 * MIB])
         .collect();
     for size in &sizes {
-        store(
+        store_encrypted(
             &gateway,
             &size.to_string(),
             &data_key,
@@ -300,7 +301,7 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
         pattern(2, 11 * MIB + 1),
         pattern(3, 70),
     ];
-    let upload = Upload::create(&gateway, "object", &data_key).await;
+    let upload = EncryptedUpload::create(&gateway, "object", &data_key).await;
     // Part 1 is uploaded again below, with different data that goes into another stripe.
     upload
         .upload_part(1, Body::new(pattern(9, 6 * MIB)))
@@ -343,7 +344,7 @@ async fn missing_or_wrong_data_key_fails_and_unneeded_key_is_ignored() {
     let data_key = DataKey::random();
     let sizes = [100, 12 * MIB];
     for size in sizes {
-        store(&gateway, &size.to_string(), &data_key, &[pattern(1, size)]).await;
+        store_encrypted(&gateway, &size.to_string(), &data_key, &[pattern(1, size)]).await;
         for wrong_data_key in [None, Some(&DataKey::random())] {
             for range in [ReadRange::All, ReadRange::Suffix(1)] {
                 let result = read(&gateway, &size.to_string(), wrong_data_key, range).await;
@@ -401,7 +402,7 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
                 return (key, body, None);
             }
             let data_key = DataKey::random();
-            store(&gateway, &key, &data_key, std::slice::from_ref(&body)).await;
+            store_encrypted(&gateway, &key, &data_key, std::slice::from_ref(&body)).await;
             (key, body, Some(data_key))
         })
     });
@@ -429,14 +430,14 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
 }
 
 /// Counts the occurrences of `text` on the nodes' disks.
-fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
+fn count_occurrences_on_disks(cluster: &Cluster, text: &[u8]) -> usize {
     let mut occurrences = 0;
     for disk in cluster.disks.values() {
         for name in disk.file_names() {
             disk.corrupt(&name, |bytes| {
                 occurrences += bytes
                     .windows(text.len())
-                    .filter(|chunk| *chunk == text)
+                    .filter(|window| *window == text)
                     .count();
             });
         }
@@ -448,17 +449,17 @@ fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
 async fn node_disks_hold_no_plaintext() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (secret, public_text) = (
+    let (secret_text, public_text) = (
         b"nobody but the client knows this",
         b"whoever has the disk reads this!",
     );
     let data_key = DataKey::random();
-    for (name, size) in [("small", 5000), ("large", 11 * MIB)] {
-        store(
+    for (key, size) in [("small", 5000), ("large", 11 * MIB)] {
+        store_encrypted(
             &gateway,
-            name,
+            key,
             &data_key,
-            &[secret.iter().copied().cycle().take(size).collect()],
+            &[secret_text.iter().copied().cycle().take(size).collect()],
         )
         .await;
         put(
@@ -471,18 +472,18 @@ async fn node_disks_hold_no_plaintext() {
     }
     let mut secret_body = Vec::new();
     while secret_body.len() < 2 * MIB {
-        secret_body.extend_from_slice(secret);
+        secret_body.extend_from_slice(secret_text);
     }
-    let incomplete_upload = Upload::create(&gateway, "never completed", &data_key).await;
+    let incomplete_upload = EncryptedUpload::create(&gateway, "never completed", &data_key).await;
     incomplete_upload
         .upload_part(1, Body::new(secret_body))
         .await
         .unwrap();
     assert!(
-        count_on_disk(&cluster, public_text) > 11 * MIB / public_text.len(),
+        count_occurrences_on_disks(&cluster, public_text) > 11 * MIB / public_text.len(),
         "unencrypted data should be found on disk"
     );
-    assert_eq!(count_on_disk(&cluster, secret), 0);
+    assert_eq!(count_occurrences_on_disks(&cluster, secret_text), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -496,7 +497,8 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
     let slow_uploads = (0..2).map(|number| {
         let (gateway, data_key) = (gateway.clone(), data_key.clone());
         tokio::spawn(async move {
-            let upload = Upload::create(&gateway, &format!("slow-{number}"), &data_key).await;
+            let upload =
+                EncryptedUpload::create(&gateway, &format!("slow-{number}"), &data_key).await;
             let mut body = Body::new(pattern(number, 11 * MIB));
             body.delay_per_read = Some(Duration::from_millis(60));
             let put_result = upload.upload_part(1, body).await.unwrap();
@@ -530,7 +532,7 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
     }
     assert!(
         cluster.stripes().await.len() > 5,
-        "the slow uploads should have shorter stripes"
+        "under memory pressure, the slow uploads should be split into more, smaller stripes"
     );
 }
 
@@ -542,7 +544,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
     let (data_key, body) = (DataKey::random(), pattern(1, 25 * MIB));
-    store(&gateway, "object", &data_key, std::slice::from_ref(&body)).await;
+    store_encrypted(&gateway, "object", &data_key, std::slice::from_ref(&body)).await;
     let key = ObjectKey::new("object").unwrap();
     let mut paused_readers = Vec::new();
     for _ in 0..5 {
@@ -576,7 +578,7 @@ async fn cache_holds_ciphertext() {
     let data_key = DataKey::random();
     let sizes = [1, 4096, 100_000, 900_000, 3_300_000];
     for size in sizes {
-        store(
+        store_encrypted(
             &gateway,
             &size.to_string(),
             &data_key,
@@ -606,7 +608,7 @@ async fn cache_holds_ciphertext() {
         let result = read(&gateway, &key, None, ReadRange::All).await;
         assert!(
             matches!(result, Err(ReadError::Undecryptable(_))),
-            "a cache hit should still need the key: {result:?}"
+            "reading cached ciphertext without the data key should fail: {result:?}"
         );
     }
 }

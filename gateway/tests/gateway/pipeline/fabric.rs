@@ -10,7 +10,8 @@ use tenfour_types::ObjectKey;
 
 const BODY_BYTES: usize = 3 << 20;
 
-/// PUTs and GETs an object, and returns the transports that carried its shards in each request.
+/// PUTs and GETs an object, and returns the names of the transports that carried its shards, as
+/// (PUT, GET).
 async fn put_and_get_transports(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
     let put_result = put(gateway, key, body.clone()).await.unwrap();
@@ -34,12 +35,13 @@ async fn start_gateway(cluster: &Cluster, fabric: Fabric) -> Result<Gateway, Sta
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_node_uses_best_available_transport() {
     let cluster = Cluster::start_with_shm_and_tcp(14, |node_id, mut endpoints| {
-        let path = endpoints[0].split_once(":/").unwrap().1.to_owned();
+        let socket_path = endpoints[0].split_once(":/").unwrap().1.to_owned();
         match node_id {
             // Node 0 advertises a socket on another host. The gateway must not try it, although the
             // same path exists on this host.
-            0 => endpoints[0] = format!("shm@0123456789abcdef:/{path}"),
-            // Node 1 advertises node 2's socket. The gateway tries it and finds the wrong node id.
+            0 => endpoints[0] = format!("shm@0123456789abcdef:/{socket_path}"),
+            // Node 1 advertises node 2's socket. The gateway connects to that socket and finds the
+            // wrong node id.
             1 => endpoints[0] = endpoints[0].replace("node-1.sock", "node-2.sock"),
             _ => {}
         }
@@ -51,7 +53,7 @@ async fn each_node_uses_best_available_transport() {
     let (write_transports, _) = put_and_get_transports(&auto_gateway, "auto").await;
     assert_eq!(write_transports, "shm,tcp");
     let counters = auto_gateway.counters();
-    let stored_shards = |provider| {
+    let stored_shard_count = |provider| {
         counters
             .traffic
             .get(provider)
@@ -59,7 +61,10 @@ async fn each_node_uses_best_available_transport() {
             .load(std::sync::atomic::Ordering::Relaxed)
     };
     assert_eq!(
-        (stored_shards(Provider::Shm), stored_shards(Provider::Tcp)),
+        (
+            stored_shard_count(Provider::Shm),
+            stored_shard_count(Provider::Tcp)
+        ),
         (12, 2)
     );
     let counter_values = counters.snapshot();
@@ -107,7 +112,7 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
     {
         assert!(
             Instant::now() < deadline,
-            "the node is still reached over TCP"
+            "the gateway still uses TCP for node 5, 20 s after its shm socket was restored"
         );
         attempt += 1;
     }

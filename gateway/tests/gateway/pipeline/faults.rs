@@ -25,8 +25,9 @@ use tenfour_types::{
 };
 
 const MIB: usize = 1 << 20;
-/// Too large for a small object, so its stripe has all 14 shards.
-const FULL_WIDTH_BYTES: usize = 300_000;
+/// An object of this size is too large to be packed as a small object, so its stripe has all 14
+/// shards.
+const FULL_WIDTH_OBJECT_BYTES: usize = 300_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_four_dead_nodes_reads_succeed_and_writes_store_all_shards() {
@@ -70,16 +71,16 @@ async fn with_four_dead_nodes_reads_succeed_and_writes_store_all_shards() {
     );
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
-    let intact_shards = gateway.count_intact_shards(&rows).await;
+    let intact_shard_counts = gateway.count_intact_shards(&rows).await;
     let new_rows: Vec<_> = rows
         .iter()
-        .zip(&intact_shards)
-        .filter(|(row, _)| !old_rows.iter().any(|old| old.id == row.id))
+        .zip(&intact_shard_counts)
+        .filter(|(row, _)| !old_rows.iter().any(|old_row| old_row.id == row.id))
         .collect();
     assert_eq!(new_rows.len(), 1 + 1 + 2);
-    for (row, intact) in new_rows {
-        assert_eq!(*intact, row.shards().count(), "{row:?}");
-        assert!(*intact < 14 || row.overrides.len() == 4, "{row:?}");
+    for (row, intact_count) in new_rows {
+        assert_eq!(*intact_count, row.shards().count(), "{row:?}");
+        assert!(*intact_count < 14 || row.overrides.len() == 4, "{row:?}");
     }
     // With a fifth node down, the object is unreadable, and the read fails cleanly.
     cluster.stop_node(5).await;
@@ -93,12 +94,12 @@ async fn with_four_dead_nodes_reads_succeed_and_writes_store_all_shards() {
     for node_id in [0, 3, 5, 7, 13] {
         cluster.start_node(node_id).await;
     }
-    let reconnect_future = async {
+    let wait_for_reconnect = async {
         while gateway.responsive_node_count() < 14 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(3), reconnect_future)
+    tokio::time::timeout(Duration::from_secs(3), wait_for_reconnect)
         .await
         .expect("the gateway did not reconnect to the restarted nodes");
     assert_eq!(
@@ -116,7 +117,7 @@ async fn with_four_dead_nodes_reads_succeed_and_writes_store_all_shards() {
 }
 
 /// A disk that was marked as poisoned (unreliable) after a transient fault still holds its shards.
-/// If more than four disks are poisoned, a read has to use them.
+/// If more than four disks are poisoned, a read has to fetch shards from poisoned disks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
@@ -165,7 +166,7 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
     };
     assert!(
         stripe_rows.iter().any(has_shard_to_move),
-        "the test needs a data shard that has yet to move to node 14"
+        "test setup failed: no data shard is waiting to move to node 14"
     );
     let started_at = Instant::now();
     for seed in 0..12 {
@@ -228,15 +229,15 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
     // Once the node responds again, the gateway gets the node's staging slots back and sends it
     // shards as before.
     cluster.set_flush_delay(6, Duration::ZERO);
-    let slots_regained_future = async {
+    let wait_for_regained_slots = async {
         while gateway.free_staging_slot_count() < 14 * 16 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), slots_regained_future)
+    tokio::time::timeout(Duration::from_secs(30), wait_for_regained_slots)
         .await
         .expect("the gateway did not regain the slow node's staging slots");
-    put(&gateway, "later", pattern(3, FULL_WIDTH_BYTES))
+    put(&gateway, "later", pattern(3, FULL_WIDTH_OBJECT_BYTES))
         .await
         .unwrap();
     assert!(
@@ -244,7 +245,8 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
             .stripes()
             .await
             .iter()
-            .any(|row| row.data_bytes as usize == FULL_WIDTH_BYTES && row.overrides.is_empty())
+            .any(|row| row.data_bytes as usize == FULL_WIDTH_OBJECT_BYTES
+                && row.overrides.is_empty())
     );
 }
 
@@ -255,15 +257,15 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
     // Prevent hedging, however slow the machine is.
     (config.min_hedge_delay, config.max_hedge_delay) =
         (Duration::from_secs(20), Duration::from_secs(20));
-    // The first two gateways take all of a node's staging slots, except the one slot that every
-    // gateway is guaranteed.
+    // The first two gateways take all of each node's shared staging slots. The third gateway gets
+    // only the one slot that every gateway is guaranteed.
     let _other_gateways = [cluster.gateway().await, cluster.gateway().await];
     let gateway = cluster.gateway_with(config).await;
     for seed in 0..4 {
         put(
             &gateway,
             &format!("object-{seed}"),
-            pattern(seed, FULL_WIDTH_BYTES),
+            pattern(seed, FULL_WIDTH_OBJECT_BYTES),
         )
         .await
         .unwrap();
@@ -288,13 +290,13 @@ async fn gateway_gets_more_slots_after_others_leave() {
     }
     // The gateway replaces its connection to a node only if the new connection has more staging
     // slots.
-    let slots_gained_future = async {
+    let wait_for_more_slots = async {
         while gateway.free_staging_slot_count() < 14 * usize::from(STAGING_SLOTS_PER_PEER) / 2 {
             // No request fails while connections are replaced.
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), slots_gained_future)
+    tokio::time::timeout(Duration::from_secs(60), wait_for_more_slots)
         .await
         .expect("the gateway did not get more staging slots after the other gateways left");
 }
@@ -382,9 +384,9 @@ async fn four_hung_nodes_do_not_block_requests() {
     let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
     for row in rows.iter().filter(|row| row.data_bytes == 5000) {
         for index in row.shards() {
-            let is_home_hung = hung_disks.contains(&map.home(row, index).unwrap().0);
+            let is_assigned_disk_hung = hung_disks.contains(&map.home(row, index).unwrap().0);
             assert!(
-                !is_home_hung || row.override_for(index).is_some(),
+                !is_assigned_disk_hung || row.override_for(index).is_some(),
                 "{row:?}"
             );
         }
@@ -397,11 +399,11 @@ async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let full_faults = Faults {
+    let disk_full_faults = Faults {
         capacity_bytes: Some(0),
         ..Faults::default()
     };
-    cluster.disks[&2].set_faults(full_faults);
+    cluster.disks[&2].set_faults(disk_full_faults);
     let mut seed = 10;
     // The disk rejects writes only once its preallocated space is used up.
     while cluster
@@ -422,7 +424,7 @@ async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
             .collect::<Vec<_>>()
     );
     for disk in cluster.disks.values() {
-        disk.set_faults(full_faults);
+        disk.set_faults(disk_full_faults);
     }
     let put_error = loop {
         match put(&gateway, "too much", pattern(seed, 10 * MIB)).await {
@@ -447,7 +449,13 @@ async fn failed_flush_does_not_count_as_durable() {
         ..Faults::default()
     });
     for seed in 0..4 {
-        round_trip(&gateway, &format!("object-{seed}"), seed, FULL_WIDTH_BYTES).await;
+        round_trip(
+            &gateway,
+            &format!("object-{seed}"),
+            seed,
+            FULL_WIDTH_OBJECT_BYTES,
+        )
+        .await;
     }
     let rows = cluster.stripes().await;
     let substituted_rows: Vec<_> = rows
@@ -458,12 +466,12 @@ async fn failed_flush_does_not_count_as_durable() {
         !substituted_rows.is_empty(),
         "no shard was written to a substitute disk after the flush failure"
     );
-    let intact_shards = gateway.count_intact_shards(&rows).await;
+    let intact_shard_counts = gateway.count_intact_shards(&rows).await;
     assert!(
         rows.iter()
-            .zip(&intact_shards)
-            .all(|(row, intact)| intact + 1 >= row.shards().count()),
-        "{intact_shards:?}"
+            .zip(&intact_shard_counts)
+            .all(|(row, intact_count)| intact_count + 1 >= row.shards().count()),
+        "{intact_shard_counts:?}"
     );
 }
 
@@ -502,12 +510,12 @@ async fn read_reconstructs_and_counts_damaged_shards() {
             .count_intact_shards(&stripe_rows)
             .await
             .iter()
-            .all(|intact| *intact == 10)
+            .all(|intact_count| *intact_count == 10)
     );
 }
 
-/// Nodes do not verify the shards that a gateway fetches. The gateway verifies them and reports any
-/// damage, which the nodes then repair.
+/// Nodes do not verify the shards that a gateway fetches. The gateway verifies the shards and
+/// reports damaged ones to the nodes, which then repair them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_found_by_reads_is_reported_and_repaired() {
     let cluster = Cluster::start(14, 1).await;
@@ -549,7 +557,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
         .map(|node| node.start_repair(gateway.metadata().clone()))
         .collect();
     eventually("all damaged shards are rebuilt", &|| damaged_count() == 0).await;
-    // A rebuilt shard is counted when it is stored.
+    // The repair counter is updated when a rebuilt shard is stored, so it may lag briefly.
     let rebuilt_count = || -> u64 {
         repairs
             .iter()
@@ -602,14 +610,14 @@ async fn shared_read_does_not_time_out_because_of_a_cancelled_reader() {
     damage_four_disks(&cluster);
     // Slow down all disk reads, including those of the second stripe and of the parity shards
     // needed to reconstruct it.
-    let slow_faults = Faults {
+    let slow_read_faults = Faults {
         read_delay: Duration::from_millis(300),
         ..Faults::default()
     };
     cluster
         .disks
         .values()
-        .for_each(|disk| disk.set_faults(slow_faults));
+        .for_each(|disk| disk.set_faults(slow_read_faults));
     let mut cancelled_reader = gateway
         .get(&Root, &key, ReadRange::From(10 * MIB as u64, None))
         .await
@@ -628,7 +636,7 @@ async fn shared_read_does_not_time_out_because_of_a_cancelled_reader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fetched_data_is_delivered_while_metadata_is_down() {
-    const BYTES: usize = 100;
+    const EXTENT_BYTES: usize = 100;
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.metadata_timeout = Duration::from_secs(2);
@@ -640,15 +648,15 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     let row = cluster.stripes().await.remove(0);
     let make_extent = |number| Extent {
         stripe: row.id,
-        offset: (number * BYTES) as u32,
-        bytes: BYTES as u32,
+        offset: (number * EXTENT_BYTES) as u32,
+        bytes: EXTENT_BYTES as u32,
     };
     let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(make_extent).collect();
     let key = ObjectKey::new("object").unwrap();
     let make_replace_command = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
-            size: (extents.len() * BYTES) as u64,
+            size: (extents.len() * EXTENT_BYTES) as u64,
             etag: ETag {
                 md5: [2; 16],
                 parts: None,
@@ -681,7 +689,7 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
         }
     };
     assert!(matches!(read_error, ReadError::Metadata(_)), "{read_error}");
-    assert_eq!(actual.len(), SEGMENTS_MAX * BYTES);
+    assert_eq!(actual.len(), SEGMENTS_MAX * EXTENT_BYTES);
     assert!(body.starts_with(&actual));
 }
 
@@ -692,18 +700,18 @@ async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
     let body = pattern(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let placement_group_id = cluster.stripes().await[0].group;
-    let second_disk = gateway
+    let second_shard_disk = gateway
         .metadata()
         .map()
         .placement_group(placement_group_id)
         .unwrap()
         .slot(ShardIndex::new(1).unwrap())
         .disk;
-    let slow_faults = Faults {
+    let slow_read_faults = Faults {
         read_delay: Duration::from_secs(6),
         ..Faults::default()
     };
-    cluster.disks[&second_disk.0].set_faults(slow_faults);
+    cluster.disks[&second_shard_disk.0].set_faults(slow_read_faults);
     let boundary_range = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
     assert!(read(&gateway, "object", boundary_range).await.unwrap() == body[MIB - 10..MIB + 10]);
     assert_eq!(
@@ -719,7 +727,7 @@ async fn read_waits_for_slow_shards_if_too_few_others_exist() {
     let gateway = cluster.gateway().await;
     let body = pattern(1, 3 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let slow_faults = Faults {
+    let slow_read_faults = Faults {
         read_delay: Duration::from_secs(4),
         ..Faults::default()
     };
@@ -727,7 +735,7 @@ async fn read_waits_for_slow_shards_if_too_few_others_exist() {
         .disks
         .values()
         .take(5)
-        .for_each(|disk| disk.set_faults(slow_faults));
+        .for_each(|disk| disk.set_faults(slow_read_faults));
     assert_reads_back(&gateway, "object", &body).await;
 }
 
@@ -773,12 +781,12 @@ async fn stripe_becomes_garbage_if_put_is_cancelled_before_its_commit_is_rejecte
             .response;
         response == IndexResponse::StripeStates(vec![StripeState::Garbage])
     };
-    let garbage_future = async {
+    let wait_for_garbage = async {
         while !is_garbage().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), garbage_future)
+    tokio::time::timeout(Duration::from_secs(120), wait_for_garbage)
         .await
         .expect("the cancelled PUT's stripe was not marked as garbage");
 }

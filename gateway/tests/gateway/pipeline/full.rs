@@ -1,6 +1,6 @@
-//! Tests writes to a cluster with full disks. A stripe may then span fewer nodes. A PUT is rejected
-//! if full disks would leave its stripes unable to survive the loss of two nodes (or of one node,
-//! if many nodes are down).
+//! Tests writes to a cluster with full disks. With full disks, a stripe may span fewer nodes. A PUT
+//! is rejected if full disks would leave its stripes unable to survive the loss of two nodes (or of
+//! one node, if many nodes are down).
 
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
@@ -9,22 +9,22 @@ use tenfour_ops::transfer::WriteError;
 
 const MIB: usize = 1 << 20;
 
-/// Makes these disks full, apart from their preallocated space.
-fn fill_disks(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
-    let full_faults = Faults {
+/// Makes the given disks reject writes once their preallocated space is used up.
+fn fill_disks(cluster: &Cluster, disk_ids: std::ops::RangeInclusive<u32>) {
+    let disk_full_faults = Faults {
         capacity_bytes: Some(0),
         ..Faults::default()
     };
-    disks.for_each(|id| cluster.disks[&id].set_faults(full_faults));
+    disk_ids.for_each(|id| cluster.disks[&id].set_faults(disk_full_faults));
 }
 
-/// Stores objects until some stripe has `displaced_shard_count` shards on substitute disks, or a
-/// PUT is rejected. Returns the rejected PUT's error, if any.
-async fn store_until_displaced(
+/// Stores objects until some stripe has at least `min_substituted_shards` shards on substitute
+/// disks, or a PUT is rejected. Returns the rejected PUT's error, if any.
+async fn store_until_substitutes_used(
     cluster: &Cluster,
     gateway: &Gateway,
     stored_keys: &mut Vec<String>,
-    displaced_shard_count: usize,
+    min_substituted_shards: usize,
 ) -> Option<WriteError> {
     for _ in 0..80 {
         let key = format!("object-{}", stored_keys.len());
@@ -36,7 +36,7 @@ async fn store_until_displaced(
             .stripes()
             .await
             .iter()
-            .any(|row| row.overrides.len() >= displaced_shard_count)
+            .any(|row| row.overrides.len() >= min_substituted_shards)
         {
             return None;
         }
@@ -44,7 +44,7 @@ async fn store_until_displaced(
     panic!("the disks never filled up");
 }
 
-/// Returns the number of node losses that the weakest stripe survives.
+/// Returns the number of node losses that every stripe survives.
 async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
     let map = cluster.sync_nodes_to_map().await;
     cluster
@@ -64,14 +64,14 @@ async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
     // Disks 0 to 6 are full, so seven nodes have free space.
     fill_disks(&cluster, 0..=6);
     assert!(
-        store_until_displaced(&cluster, &gateway, &mut stored_keys, 7)
+        store_until_substitutes_used(&cluster, &gateway, &mut stored_keys, 7)
             .await
             .is_none()
     );
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(2));
 
     fill_disks(&cluster, 7..=7);
-    let error = store_until_displaced(&cluster, &gateway, &mut stored_keys, 15)
+    let error = store_until_substitutes_used(&cluster, &gateway, &mut stored_keys, 15)
         .await
         .expect("a PUT should be rejected when only six nodes have free space");
     let error_message = error.to_string();
@@ -83,13 +83,13 @@ async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
     );
     assert!(!error_message.contains("t9 of n9"), "{error_message}");
     // Small objects and multi-stripe objects are rejected too.
-    for bytes in [200_000, 25 * MIB] {
-        let result = put(&gateway, "another", pattern(1, bytes)).await;
+    for size in [200_000, 25 * MIB] {
+        let result = put(&gateway, "another", pattern(1, size)).await;
         assert!(matches!(result, Err(WriteError::Full(_))), "{result:?}");
     }
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(2));
-    for (number, key) in (0..).zip(&stored_keys) {
-        assert_reads_back(&gateway, key, &pattern(number, 10 * MIB)).await;
+    for (seed, key) in (0..).zip(&stored_keys) {
+        assert_reads_back(&gateway, key, &pattern(seed, 10 * MIB)).await;
     }
 }
 
@@ -108,13 +108,13 @@ async fn put_is_rejected_for_full_disks_but_not_for_down_nodes() {
     fill_disks(&cluster, 0..=0);
     let mut stored_keys = Vec::new();
     assert!(
-        store_until_displaced(&cluster, &gateway, &mut stored_keys, 10)
+        store_until_substitutes_used(&cluster, &gateway, &mut stored_keys, 10)
             .await
             .is_none()
     );
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(1));
     fill_disks(&cluster, 1..=1);
-    let error = store_until_displaced(&cluster, &gateway, &mut stored_keys, 15)
+    let error = store_until_substitutes_used(&cluster, &gateway, &mut stored_keys, 15)
         .await
         .expect("a PUT should be rejected when only three nodes have free space");
     assert!(error.to_string().contains("the loss of a node"), "{error}");

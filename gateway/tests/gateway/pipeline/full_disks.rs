@@ -9,10 +9,10 @@ use tenfour_placement::Tolerance;
 
 const OBJECT_BYTES: usize = 10 << 20;
 
-/// Makes a disk full, then stores objects until a PUT is rejected, and returns that PUT's error. If
-/// no stripe has shards on substitute disks yet (the first call), instead returns `None` once two
-/// stripes do.
-async fn fill_and_store(
+/// Makes a disk full, then stores objects. Returns the error of the first rejected PUT. On the
+/// first call, when no stripe uses substitute disks yet, it stops early and returns `None` once two
+/// stripes use them.
+async fn fill_disk_and_store_objects(
     cluster: &Cluster,
     gateway: &Gateway,
     disk: u32,
@@ -46,21 +46,25 @@ async fn fill_and_store(
             return None;
         }
     }
-    panic!("40 PUTs succeeded without the full disk having the expected effect");
+    panic!(
+        "40 PUTs succeeded with disk {disk} full; expected a rejected PUT or shards on substitute disks"
+    );
 }
 
-/// Asserts that stripes keep the `expected` fault tolerance while one of `full_disks` is full. Once
-/// both disks are full, that tolerance cannot be met, so PUTs must be rejected.
-async fn assert_tolerance_kept_or_rejected(
+/// Asserts that stripes keep `expected_tolerance` while one of `full_disks` is full. Once both
+/// disks are full, that tolerance cannot be met, so PUTs must be rejected.
+async fn assert_tolerance_kept_or_put_rejected(
     cluster: Cluster,
     full_disks: [u32; 2],
-    expected: Tolerance,
+    expected_tolerance: Tolerance,
 ) {
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored_count = 0;
-    let first_error = fill_and_store(&cluster, &gateway, full_disks[0], &mut stored_count).await;
+    let first_error =
+        fill_disk_and_store_objects(&cluster, &gateway, full_disks[0], &mut stored_count).await;
     assert!(first_error.is_none(), "{first_error:?}");
-    let second_error = fill_and_store(&cluster, &gateway, full_disks[1], &mut stored_count).await;
+    let second_error =
+        fill_disk_and_store_objects(&cluster, &gateway, full_disks[1], &mut stored_count).await;
     assert!(
         matches!(second_error, Some(WriteError::Full(_))),
         "{second_error:?}"
@@ -69,7 +73,7 @@ async fn assert_tolerance_kept_or_rejected(
     for row in cluster.stripes().await {
         assert_eq!(
             map.stripe_tolerance(&row),
-            Some(expected),
+            Some(expected_tolerance),
             "{:?}",
             row.overrides
         );
@@ -86,11 +90,12 @@ async fn assert_tolerance_kept_or_rejected(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stripes_on_one_host_survive_one_disk_loss_despite_full_disks() {
     let cluster = Cluster::start_with_disks_each(1, 5).await;
-    assert_tolerance_kept_or_rejected(cluster, [0, 100], Tolerance { nodes: 0, disks: 1 }).await;
+    assert_tolerance_kept_or_put_rejected(cluster, [0, 100], Tolerance { nodes: 0, disks: 1 })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stripes_on_four_hosts_survive_two_disk_losses_despite_full_disks() {
     let cluster = Cluster::start_with_disks_each(4, 2).await;
-    assert_tolerance_kept_or_rejected(cluster, [0, 1], Tolerance { nodes: 1, disks: 2 }).await;
+    assert_tolerance_kept_or_put_rejected(cluster, [0, 1], Tolerance { nodes: 1, disks: 2 }).await;
 }

@@ -47,8 +47,8 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    let shards = rows.iter().flat_map(StripeRow::shards).count();
-    assert_eq!(cluster.shard_count(), shards as u64);
+    let expected_shard_count = rows.iter().flat_map(StripeRow::shards).count();
+    assert_eq!(cluster.shard_count(), expected_shard_count as u64);
     gateway.shutdown().await;
 }
 
@@ -100,11 +100,11 @@ async fn etag_is_md5_under_concurrency() {
         put_task.await.unwrap();
     }
     let hashed_bytes = gateway.counters().hash_bytes.load(Ordering::Relaxed);
-    let batched_bytes = sizes
+    let batch_hashed_bytes = sizes
         .iter()
         .filter(|bytes| **bytes > 256 << 10)
         .sum::<usize>();
-    assert_eq!(hashed_bytes, 2 * batched_bytes as u64);
+    assert_eq!(hashed_bytes, 2 * batch_hashed_bytes as u64);
     gateway.shutdown().await;
 }
 
@@ -473,11 +473,11 @@ async fn parts_become_one_object_and_can_be_read_alone() {
         matches!(result, Err(WriteError::NoSuchUpload)),
         "{result:?}"
     );
-    let whole_body = bodies.concat();
+    let object_data = bodies.concat();
     let make_complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
-            size: whole_body.len() as u64,
+            size: object_data.len() as u64,
             etag: ETag {
                 md5: [2; 16],
                 parts: Some(3),
@@ -503,7 +503,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
         .commit(&Root, &key, make_complete_command)
         .await
         .unwrap();
-    assert_reads_back(&gateway, "object", &whole_body).await;
+    assert_reads_back(&gateway, "object", &object_data).await;
     for (number, body) in (1..).zip(&bodies) {
         assert!(
             read(&gateway, "object", ReadRange::Part(number))
@@ -520,7 +520,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
     let boundary_range = ReadRange::From(6 * MIB as u64 - 3, Some(6 * MIB as u64 + 3));
     assert!(
         read(&gateway, "object", boundary_range).await.unwrap()
-            == whole_body[6 * MIB - 3..6 * MIB + 3]
+            == object_data[6 * MIB - 3..6 * MIB + 3]
     );
 }
 
@@ -581,7 +581,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
     }
     assert!(
         cluster.stripes().await.len() > 5,
-        "the slow uploads should have shorter stripes"
+        "under memory pressure, the slow uploads should be split into more, smaller stripes"
     );
 }
 
@@ -620,7 +620,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let refetched_bytes = fetched_bytes() - fetched_bytes_before;
     assert!(
         refetched_bytes > 0 && refetched_bytes < MIB as u64,
-        "refetched {refetched_bytes} bytes for a client that may pause again at once"
+        "a resumed read should refetch some data but less than 1 MiB, in case the client pauses again; it refetched {refetched_bytes} bytes"
     );
     for (mut reader, first_chunk) in paused_readers {
         let mut chunks = vec![first_chunk];
@@ -636,7 +636,8 @@ async fn slow_steady_readers_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
-    // Within this timeout, the slow readers consume too little to free enough memory on their own.
+    // The slow readers do not free enough memory within this timeout, so the gateway has to reclaim
+    // it from them.
     config.memory_timeout = Duration::from_secs(30);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 25 * MIB);
@@ -694,14 +695,14 @@ async fn nothing_leaks_over_many_operations() {
         )
         .await;
     }
-    let release_future = async {
+    let wait_for_release = async {
         while gateway.free_bytes() != initial_free_bytes
             || gateway.free_staging_slot_count() != initial_free_slots
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let wait_result = tokio::time::timeout(Duration::from_secs(3), release_future).await;
+    let wait_result = tokio::time::timeout(Duration::from_secs(3), wait_for_release).await;
     assert!(
         wait_result.is_ok(),
         "the gateway leaked resources: {} of {initial_free_bytes} pool bytes and {} of {initial_free_slots} staging slots are free",
@@ -731,7 +732,7 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
             "the flushes did not run in parallel: the fastest fan-out took {min_fanout_time:?}"
         );
         let nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
-        // Too large for a small object, so its stripe has all 14 shards.
+        // This object is too large to be packed as a small object, so its stripe has all 14 shards.
         put(&gateway, "object", pattern(2, 300_000)).await.unwrap();
         let fanout_time = Duration::from_nanos(
             gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - nanos_before,

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-const NODES: u32 = 14;
+const NODE_COUNT: u32 = 14;
 const BODY_BYTES: usize = 3 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,7 +21,7 @@ enum LinkState {
     Up,
     /// Connections are closed, and new ones fail.
     Cut,
-    /// Traffic is dropped, and connections stay open.
+    /// Traffic is dropped, but connections stay open.
     Silent,
 }
 
@@ -100,7 +100,7 @@ async fn eventually(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.
-async fn run_requests(gateway: &Gateway, client_id: u64, served_count: &AtomicUsize) {
+async fn run_requests(gateway: &Gateway, client_id: u64, completed_round_trips: &AtomicUsize) {
     for iteration in 0_u64.. {
         round_trip(
             gateway,
@@ -109,13 +109,13 @@ async fn run_requests(gateway: &Gateway, client_id: u64, served_count: &AtomicUs
             BODY_BYTES,
         )
         .await;
-        served_count.fetch_add(1, Ordering::Relaxed);
+        completed_round_trips.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-async fn assert_failover(failure_state: LinkState) {
+async fn assert_failover(failed_link_state: LinkState) {
     let rails = [Rail::new("127.0.0.2"), Rail::new("127.0.0.3")];
-    let cluster = Cluster::start_with_shm_and_tcp(NODES, |_, endpoints| {
+    let cluster = Cluster::start_with_shm_and_tcp(NODE_COUNT, |_, endpoints| {
         let Ok(Endpoint::Tcp(node_address)) = endpoints[1].parse() else {
             panic!("{endpoints:?}")
         };
@@ -136,17 +136,17 @@ async fn assert_failover(failure_state: LinkState) {
     let connection_counts = || rails.each_ref().map(Rail::connection_count);
     assert_eq!(connection_counts(), [7, 7]);
 
-    let served_count = AtomicUsize::new(0);
+    let completed_round_trips = AtomicUsize::new(0);
     let scenario = async {
         let wait_for_requests = async |count: usize| {
-            let served_before = served_count.load(Ordering::Relaxed);
+            let completed_before = completed_round_trips.load(Ordering::Relaxed);
             eventually("requests are served", || {
-                served_count.load(Ordering::Relaxed) >= served_before + count
+                completed_round_trips.load(Ordering::Relaxed) >= completed_before + count
             })
             .await;
         };
         wait_for_requests(2).await;
-        rails[0].state.send_replace(failure_state);
+        rails[0].state.send_replace(failed_link_state);
         eventually("the other link carries all connections", || {
             connection_counts()[1] >= 14
         })
@@ -161,8 +161,8 @@ async fn assert_failover(failure_state: LinkState) {
     };
     tokio::select! {
         () = scenario => {}
-        () = run_requests(&gateway, 1, &served_count) => {}
-        () = run_requests(&gateway, 2, &served_count) => {}
+        () = run_requests(&gateway, 1, &completed_round_trips) => {}
+        () = run_requests(&gateway, 2, &completed_round_trips) => {}
     }
     gateway.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! Tests repacking of small objects that are alone in their stripe, or whose stripe is mostly
+//! Tests repacking of small objects that are alone in their stripe, or whose stripe holds mostly
 //! deleted data.
 
 use crate::support::harness::{Body, Cluster, Root, assert_reads_back, pattern, put};
@@ -40,7 +40,7 @@ async fn wait_for_stripe_count(cluster: &Cluster, expected_count: usize) {
 }
 
 /// Reads all `images`, and returns the number of shards fetched.
-async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
+async fn read_and_count_fetched_shards(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
     let fetched_shards = || {
         gateway
             .counters()
@@ -66,8 +66,11 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     for (key, image) in &images {
         put(&gateway, key, image.clone()).await.unwrap();
     }
-    // A lone image is stored as 9+4.
-    assert_eq!(shards_fetched(&gateway, &images).await, 36 * 9);
+    // An image that is alone in its stripe is stored as 9 data and 4 parity shards.
+    assert_eq!(
+        read_and_count_fetched_shards(&gateway, &images).await,
+        36 * 9
+    );
     let manifest_before = gateway
         .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
         .await
@@ -81,7 +84,7 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     );
     wait_for_stripe_count(&cluster, 36 - moved_count + moved_count / 10).await;
     assert_eq!(
-        shards_fetched(&gateway, &images).await as usize,
+        read_and_count_fetched_shards(&gateway, &images).await as usize,
         moved_count + 9 * (36 - moved_count)
     );
     let manifest_after = gateway
@@ -180,12 +183,12 @@ async fn repacking_frees_sparse_stripes_even_with_encrypted_objects() {
             .map(|row| row.live_bytes as usize)
             .sum()
     };
-    let release_future = async {
+    let wait_for_release = async {
         while live_bytes().await != kept_objects.len() * IMAGE_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), release_future)
+    timeout(Duration::from_secs(60), wait_for_release)
         .await
         .expect("the stripes still count the deleted objects as live bytes");
 

@@ -1,4 +1,5 @@
-//! Tests of shortened stripes: lone objects, small clusters, and restriping.
+//! Tests shortened stripes, which have fewer than 10 data shards: objects that are alone in their
+//! stripe, small clusters, and restriping.
 
 use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put, round_trip};
 use futures::future::join_all;
@@ -13,13 +14,13 @@ use tokio::time::{sleep, timeout};
 
 const MIB: usize = 1 << 20;
 
-/// Sets the node losses of an empty cluster, and completes the slot moves, since its nodes run no
-/// repair.
-async fn set_node_losses(cluster: &Cluster, node_losses: u8) {
+/// Sets the number of node losses that an empty cluster must survive. The test nodes run no repair,
+/// so this function itself marks the resulting placement group slot moves as complete.
+async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
     cluster
         .run_command(ClusterCommand::SetNodeLosses { node_losses })
         .await;
-    let settle = async {
+    let finish_slot_moves = async {
         loop {
             let map = cluster.sync_nodes_to_map().await;
             if map.slots_moving() + next_moves(&map, 0).remaining == 0 {
@@ -37,9 +38,9 @@ async fn set_node_losses(cluster: &Cluster, node_losses: u8) {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(Duration::from_secs(60), settle)
+    timeout(Duration::from_secs(60), finish_slot_moves)
         .await
-        .expect("the slots did not settle");
+        .expect("the placement group slot moves did not finish within 60 s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,16 +60,16 @@ async fn lone_small_object_takes_five_shards_and_survives_the_loss_of_four() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_clusters_serve_reads_and_writes_without_the_nodes_that_they_may_lose() {
-    for (nodes, node_losses, data_shards) in [(2, 1, 4), (3, 1, 8), (3, 2, 2)] {
-        let mut cluster = Cluster::start(nodes, 1).await;
-        set_node_losses(&cluster, node_losses).await;
+async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
+    for (node_count, node_losses, data_shards) in [(2, 1, 4), (3, 1, 8), (3, 2, 2)] {
+        let mut cluster = Cluster::start(node_count, 1).await;
+        set_tolerated_node_losses(&cluster, node_losses).await;
         let gateway = cluster.gateway_that_never_hedges().await;
-        // Together, the small ones overflow a 2+4 stripe.
+        // Together, the small objects are too large for one 2+4 stripe.
         let sizes = [1, 4096, 9 * MIB].into_iter().chain([256 << 10; 40]);
         let objects: Vec<_> = (0..)
             .zip(sizes)
-            .map(|(seed, bytes)| (format!("object-{seed}"), pattern(seed, bytes)))
+            .map(|(seed, size)| (format!("object-{seed}"), pattern(seed, size)))
             .collect();
         let puts = objects
             .iter()
@@ -80,14 +81,14 @@ async fn small_clusters_serve_reads_and_writes_without_the_nodes_that_they_may_l
             Shape::new(data_shards)
         );
         assert!(rows.iter().all(|row| row.overrides.is_empty()));
-        for node in 0..node_losses {
-            cluster.stop_node(node.into()).await;
+        for node_id in 0..node_losses {
+            cluster.stop_node(node_id.into()).await;
         }
         for (key, body) in &objects {
             assert_reads_back(&gateway, key, body).await;
         }
-        for bytes in [1, 2 * MIB] {
-            round_trip(&gateway, "new", 7, bytes).await;
+        for size in [1, 2 * MIB] {
+            round_trip(&gateway, "new", 7, size).await;
         }
     }
 }
@@ -95,9 +96,10 @@ async fn small_clusters_serve_reads_and_writes_without_the_nodes_that_they_may_l
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
     let mut cluster = Cluster::start(4, 1).await;
-    // Arrange the groups for 4+4 while they are empty, but store the object as 10+4.
-    set_node_losses(&cluster, 2).await;
-    set_node_losses(&cluster, 1).await;
+    // Lay out the placement groups for 4+4 stripes while the cluster is empty. Then lower the
+    // tolerance again, so that the object is stored as 10+4.
+    set_tolerated_node_losses(&cluster, 2).await;
+    set_tolerated_node_losses(&cluster, 1).await;
     let read_renewal_interval = Duration::from_millis(50);
     let gateway = cluster
         .gateway_with(GatewayConfig {
@@ -112,19 +114,20 @@ async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
     let opened = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
     let pinned = Box::new(opened).into_pinned(true).unwrap();
 
-    set_node_losses(&cluster, 2).await;
+    set_tolerated_node_losses(&cluster, 2).await;
     gateway.metadata().refresh_map().await.unwrap();
     for expected_count in [1, 0] {
-        let mut restriped = 0;
+        let mut restriped_count = 0;
         for group in gateway.metadata().index_groups() {
             let progress = gateway.restripe(group).await.unwrap();
             assert!(progress.is_complete && progress.failed == 0, "{progress:?}");
-            restriped += progress.restriped;
+            restriped_count += progress.restriped;
         }
-        assert_eq!(restriped, expected_count);
+        assert_eq!(restriped_count, expected_count);
     }
-    // The old stripes are released although the read goes on, and are unreadable on two nodes.
-    let release = async {
+    // The old stripes are freed although the read is still in progress. With only two nodes left,
+    // the read can finish only by using the new stripes.
+    let wait_for_release = async {
         while cluster
             .stripes()
             .await
@@ -134,9 +137,9 @@ async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
             sleep(read_renewal_interval).await;
         }
     };
-    timeout(Duration::from_secs(60), release)
+    timeout(Duration::from_secs(60), wait_for_release)
         .await
-        .expect("the old stripes were not released");
+        .expect("the 10+4 stripes were not freed within 60 s of restriping");
     cluster.stop_node(0).await;
     cluster.stop_node(1).await;
     while let Some(bytes) = reader.next().await {

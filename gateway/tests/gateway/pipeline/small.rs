@@ -56,7 +56,7 @@ fn used_bytes(cluster: &Cluster) -> usize {
         .sum()
 }
 
-/// Returns the number of shards fetched from nodes, and their bytes.
+/// Returns the number of shards and the number of bytes that were fetched from nodes.
 fn fetch_totals(gateway: &Gateway) -> (u64, u64) {
     let traffic = gateway.counters().traffic.get(Provider::Shm);
     (
@@ -98,7 +98,7 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
     assert!(shared_stripe_counter.load(Ordering::Relaxed) > 0);
     assert!(
         stripe_counter.load(Ordering::Relaxed) < 48,
-        "96 small objects should share stripes, but they use {stripe_counter:?}"
+        "96 small objects should share stripes, but they use {stripe_counter:?} stripes"
     );
     assert_eq!(
         cluster.stripes().await.len() as u64,
@@ -218,10 +218,10 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         .map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES)))
         .collect();
     put_all(&gateway, &images).await;
-    let usage_ratio = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
+    let storage_overhead = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
     assert!(
-        usage_ratio < 1.6,
-        "disk usage is {usage_ratio} times the object size; {:?}",
+        storage_overhead < 1.6,
+        "disk usage is {storage_overhead} times the object size; {:?}",
         gateway.counters()
     );
 
@@ -279,7 +279,7 @@ async fn lone_object_takes_less_than_twice_its_size() {
         let disk_bytes = used_bytes(&cluster) - used_bytes_before;
         assert!(
             disk_bytes < 2 * size,
-            "an object of {size} bytes uses {disk_bytes} on disk"
+            "an object of {size} bytes uses {disk_bytes} bytes on disk"
         );
         assert!(
             cluster
@@ -316,14 +316,14 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
         .collect();
     tokio::time::sleep(Duration::from_millis(300)).await;
     // Wait less than the gateway's memory timeout.
-    let max_wait = Duration::from_secs(10);
+    let put_timeout = Duration::from_secs(10);
     for size in [4096, 65_536, 262_144] {
         let small_put = put(&gateway, "quick", pattern(2, size));
-        timeout(max_wait, small_put)
+        timeout(put_timeout, small_put)
             .await
             .unwrap_or_else(|_| panic!("a PUT of {size} bytes was blocked"))
             .unwrap();
     }
-    assert!(slow_puts.iter().all(|slow| !slow.is_finished()));
+    assert!(slow_puts.iter().all(|slow_put| !slow_put.is_finished()));
     slow_puts.iter().for_each(tokio::task::JoinHandle::abort);
 }

@@ -20,8 +20,8 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
                     state,
                 })
                 .await;
-            // Give the nodes each new map. Otherwise they would not notice that a placement group
-            // slot was reassigned and then assigned back.
+            // Give the nodes each new map. Otherwise the nodes would not notice that a placement
+            // group slot was reassigned and then assigned back.
             latest_epoch = cluster.sync_nodes_to_map().await.epoch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -44,7 +44,7 @@ async fn stale_map_is_refreshed_transparently() {
         .push(silent_replica.local_addr().unwrap().into());
     let (fresh_gateway, stale_gateway) =
         (cluster.gateway().await, cluster.gateway_with(config).await);
-    let stale_rejections = || {
+    let stale_map_rejection_count = || {
         stale_gateway
             .counters()
             .stale_map_rejections
@@ -54,10 +54,10 @@ async fn stale_map_is_refreshed_transparently() {
     let mut latencies = Vec::new();
     for attempt in 0..20 {
         make_map_stale(&cluster, &stale_gateway).await;
-        let rejections_before = stale_rejections();
+        let rejections_before = stale_map_rejection_count();
         let started_at = std::time::Instant::now();
         round_trip(&stale_gateway, &format!("put-{attempt}"), attempt, 3 << 20).await;
-        if stale_rejections() > rejections_before {
+        if stale_map_rejection_count() > rejections_before {
             latencies.push(started_at.elapsed());
         }
         if latencies.len() == 3 {

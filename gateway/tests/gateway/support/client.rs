@@ -96,8 +96,8 @@ impl TestRequest {
         self
     }
 
-    /// Signs for a service other than S3. Those services require a signed payload, so set the body
-    /// first.
+    /// Signs for a service other than S3. Call this after setting the body: other services require
+    /// a signed payload, so the body is hashed here.
     pub fn service(mut self, service: &'static str) -> Self {
         self.payload_hash = hex::encode(digest(&SHA256, &self.body));
         Self { service, ..self }
@@ -124,7 +124,7 @@ impl TestRequest {
         let signed_headers: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
         let signed_headers = signed_headers.join(";");
         let (path, query) = self.path.split_once('?').unwrap_or((&self.path, ""));
-        let mut query_pairs: Vec<String> = query
+        let mut canonical_query_pairs: Vec<String> = query
             .split('&')
             .filter(|pair| !pair.is_empty())
             .map(|pair| {
@@ -135,7 +135,7 @@ impl TestRequest {
                 }
             })
             .collect();
-        query_pairs.sort();
+        canonical_query_pairs.sort();
         let canonical_headers: String = headers
             .iter()
             .map(|(name, value)| format!("{name}:{value}\n"))
@@ -143,7 +143,7 @@ impl TestRequest {
         let canonical_request = format!(
             "{}\n{path}\n{}\n{canonical_headers}\n{signed_headers}\n{}",
             self.method,
-            query_pairs.join("&"),
+            canonical_query_pairs.join("&"),
             self.payload_hash
         );
         let string_to_sign = format!(
@@ -234,10 +234,10 @@ fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
 
 fn sign(secret_key: &str, scope: &str, string_to_sign: &str) -> String {
     let secret = format!("AWS4{secret_key}").into_bytes();
-    let key = scope
-        .split('/')
-        .fold(secret, |key, part| hmac_sha256(&key, part.as_bytes()));
-    hex::encode(hmac_sha256(&key, string_to_sign.as_bytes()))
+    let signing_key = scope.split('/').fold(secret, |signing_key, scope_part| {
+        hmac_sha256(&signing_key, scope_part.as_bytes())
+    });
+    hex::encode(hmac_sha256(&signing_key, string_to_sign.as_bytes()))
 }
 
 fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {

@@ -46,7 +46,7 @@ pub struct Model {
     state: Arc<Mutex<State>>,
     /// The configuration that a gateway would have cached.
     cached_config: Arc<Mutex<Arc<Config>>>,
-    /// Makes the next write or delete take effect, but never respond.
+    /// If set, the next write or delete takes effect, but its call never returns.
     pub hang_next_write: Arc<AtomicBool>,
     /// Makes configuration refreshes fail after a short delay.
     pub metadata_down: Arc<AtomicBool>,
@@ -157,7 +157,7 @@ impl State {
         }
         self.uploads.remove(&upload_key);
         self.completed_uploads.insert(upload_key.2, manifest.etag);
-        let result = IndexDone::Completed {
+        let completion = IndexDone::Completed {
             version: manifest.version,
             etag: manifest.etag,
         };
@@ -169,7 +169,7 @@ impl State {
             part_sizes: Some(part_sizes),
         };
         self.objects.insert((upload_key.0, upload_key.1), object);
-        Ok(result)
+        Ok(completion)
     }
 }
 
@@ -196,13 +196,16 @@ impl Model {
         });
     }
 
-    /// Changes buckets and users, as an administrator would.
-    #[allow(dead_code, reason = "not every front end is notified of changes")]
+    /// Changes the configuration of buckets and users, as an administrator would.
+    #[allow(
+        dead_code,
+        reason = "only some front ends' tests change the configuration"
+    )]
     pub fn update_config(&self, change: impl FnOnce(&mut Config)) {
         self.state.lock().update_config(change);
     }
 
-    /// Returns the number of objects and of uploads.
+    /// Returns (number of objects, number of incomplete multipart uploads).
     pub fn counts(&self) -> (usize, usize) {
         let state = self.state.lock();
         (state.objects.len(), state.uploads.len())
@@ -309,13 +312,16 @@ impl Model {
                 ..
             } => {
                 state.check_precondition(bucket, key.as_str(), &conditions.object)?;
-                let map_key = (bucket, key.to_string());
-                let existing_manifest = state.objects.get(&map_key).map(|object| &object.manifest);
-                let field_matches = |requested: Option<u64>, read_field: fn(&Manifest) -> u64| {
-                    requested.is_none_or(|requested| {
-                        existing_manifest.is_none_or(|existing| read_field(existing) == requested)
-                    })
-                };
+                let entry_key = (bucket, key.to_string());
+                let existing_manifest =
+                    state.objects.get(&entry_key).map(|object| &object.manifest);
+                let field_matches =
+                    |expected_value: Option<u64>, read_field: fn(&Manifest) -> u64| {
+                        expected_value.is_none_or(|expected_value| {
+                            existing_manifest
+                                .is_none_or(|existing| read_field(existing) == expected_value)
+                        })
+                    };
                 if !field_matches(conditions.size, |existing| existing.size)
                     || !field_matches(conditions.modified_s, |existing| {
                         existing.modified_ms / 1000
@@ -324,7 +330,7 @@ impl Model {
                     return Err(OpError::PreconditionFailed);
                 }
                 if !matches!(version, Some(VersionRef::Id(_))) {
-                    state.objects.remove(&map_key);
+                    state.objects.remove(&entry_key);
                 }
                 Ok(IndexDone::VersionDeleted {
                     id: None,
@@ -399,7 +405,7 @@ impl Model {
                 key,
                 upload,
             } => {
-                let map_key = (bucket, key.to_string(), upload);
+                let entry_key = (bucket, key.to_string(), upload);
                 if key.as_str().ends_with(COMPLETES_BEFORE_ABORT_SUFFIX) {
                     let etag = ETag {
                         md5: [0; 16],
@@ -418,10 +424,10 @@ impl Model {
                         headers: Headers::default(),
                         body,
                     };
-                    state.complete_upload(map_key, manifest, Attributes::default())?;
+                    state.complete_upload(entry_key, manifest, Attributes::default())?;
                     return Err(OpError::NoSuchUpload);
                 }
-                let removed_upload = state.uploads.remove(&map_key);
+                let removed_upload = state.uploads.remove(&entry_key);
                 removed_upload
                     .map(|_| IndexDone::Done)
                     .ok_or(OpError::NoSuchUpload)
@@ -440,7 +446,7 @@ impl Model {
                 Ok(IndexDone::Version(VersionId::default()))
             }
             other => Err(OpError::Invalid(format!(
-                "the front does not send {other:?}"
+                "the model does not support the command {other:?}"
             ))),
         }
     }
@@ -874,7 +880,7 @@ impl Backend for Model {
                 Ok(ClusterSuccess::Done)
             }
             other => Err(OpError::Invalid(format!(
-                "the front does not send {other:?}"
+                "the model does not support the command {other:?}"
             ))),
         }
     }

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Returns whether Python can import `modules`. If it cannot, the caller should skip its test; with
-/// `CI` set, this function panics instead.
+/// Returns whether Python can import `modules`. On `false`, the caller should skip its test. If
+/// `CI` is set, a missing module causes a panic instead.
 pub fn python_has_modules(modules: &str) -> bool {
     let import_result = Command::new("python3")
         .args(["-c", &format!("import {modules}")])
@@ -14,9 +14,9 @@ pub fn python_has_modules(modules: &str) -> bool {
     if !has_modules {
         assert!(
             std::env::var_os("CI").is_none(),
-            "python3 lacks one of {modules}"
+            "python3 cannot import all of these modules: {modules}"
         );
-        eprintln!("skipped: python3 lacks one of {modules}");
+        eprintln!("skipped: python3 cannot import all of these modules: {modules}");
     }
     has_modules
 }

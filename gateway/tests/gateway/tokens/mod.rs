@@ -77,8 +77,8 @@ async fn create_upload(server: &ModelServer, path: &str) -> String {
     )
     .await
     .text();
-    let id_and_rest = text
+    let upload_id_and_rest = text
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once("</UploadId>"));
-    id_and_rest.unwrap().0.to_owned()
+    upload_id_and_rest.unwrap().0.to_owned()
 }

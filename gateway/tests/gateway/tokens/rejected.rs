@@ -39,13 +39,13 @@ fn unservable_tokens() -> Vec<String> {
     ]
 }
 
-async fn start() -> ModelServer {
+async fn start_server() -> ModelServer {
     with_photos_bucket(ModelServer::start().await).await
 }
 
 #[tokio::test]
 async fn unservable_put_is_501_and_stores_nothing() {
-    let server = start().await;
+    let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
         &server,
@@ -99,7 +99,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
 
 #[tokio::test]
 async fn malformed_descriptor_is_400_on_all_data_paths() {
-    let server = start().await;
+    let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
         &server,
@@ -165,7 +165,7 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
 
 #[tokio::test]
 async fn descriptor_header_must_be_signed_and_sent_once() {
-    let server = start().await;
+    let server = start_server().await;
     for token in unservable_tokens() {
         let unsigned_request = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("content-length", "0")
@@ -205,7 +205,7 @@ async fn descriptor_header_must_be_signed_and_sent_once() {
 
 #[tokio::test]
 async fn unservable_get_falls_back_to_http_with_reason() {
-    let server = start().await;
+    let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello world"),
         &server,
@@ -260,15 +260,15 @@ async fn unservable_get_falls_back_to_http_with_reason() {
             (StatusCode::PARTIAL_CONTENT, "world")
         );
         assert_eq!(range_response.headers[REPLY_HEADER], "501");
-        let full_response = send_ok(
+        let invalid_range_response = send_ok(
             get_request("/photos/k").header("range", "lines=1-2"),
             &server,
         )
         .await;
         assert_eq!(
             (
-                full_response.text().as_str(),
-                &full_response.headers[REPLY_HEADER]
+                invalid_range_response.text().as_str(),
+                &invalid_range_response.headers[REPLY_HEADER]
             ),
             ("hello world", &"501".parse().unwrap())
         );
@@ -286,7 +286,7 @@ async fn unservable_get_falls_back_to_http_with_reason() {
 
 #[tokio::test]
 async fn operations_that_transfer_no_object_data_ignore_the_descriptor() {
-    let server = start().await;
+    let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
         &server,
@@ -331,10 +331,10 @@ async fn operations_that_transfer_no_object_data_ignore_the_descriptor() {
 }
 
 /// If a request has both a body and a descriptor, the gateway stores the body or rejects the
-/// request. It never stores the RDMA buffer instead.
+/// request. The gateway never stores the contents of the RDMA buffer in place of the body.
 #[tokio::test]
 async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
-    let server = start().await;
+    let server = start_server().await;
     let request_with_token = |token: &str, path: &str| {
         TestRequest::new("PUT", path, ALICE)
             .header(TOKEN_HEADER, token)
@@ -379,7 +379,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .send(server.address)
         .await;
     assert_eq!(outcome(&hashed_payload_response).1, "InvalidRequest");
-    // A trailing checksum, which cannot arrive without a body.
+    // The request announces a trailing checksum, but has no body that could carry the trailer.
     for algorithm in ["crc32", "sha512"] {
         let trailer_request = put_request("/photos/k", &rc_token)
             .header("x-amz-trailer", &format!("x-amz-checksum-{algorithm}"));
@@ -423,7 +423,7 @@ fn session_request(path: &str) -> TestRequest {
 
 #[tokio::test]
 async fn control_requests_are_authenticated_and_validated() {
-    let server = start().await;
+    let server = start_server().await;
     for path in CONTROL_PATHS {
         for method in ["POST", "GET", "PUT"] {
             let wrong_secret_response = TestRequest::new(method, path, (ALICE.0, "wrong"))
@@ -458,11 +458,11 @@ async fn control_requests_are_authenticated_and_validated() {
                 "{method} {path}"
             );
         }
-        let body_response = TestRequest::new("POST", path, ALICE)
+        let with_body_response = TestRequest::new("POST", path, ALICE)
             .body("x")
             .send(server.address)
             .await;
-        assert_eq!(outcome(&body_response).1, "InvalidRequest", "{path}");
+        assert_eq!(outcome(&with_body_response).1, "InvalidRequest", "{path}");
         let bad_checksum_response = control_request(path)
             .header("x-amz-checksum-crc32", "DUoRhQ==")
             .send(server.address)
@@ -486,7 +486,7 @@ async fn control_requests_are_authenticated_and_validated() {
 
 #[tokio::test]
 async fn gateway_without_rdma_declines_in_each_protocols_format() {
-    let server = start().await;
+    let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello world"),
         &server,
@@ -545,7 +545,7 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
 
 #[tokio::test]
 async fn invalid_control_requests_get_specific_errors() {
-    let server = start().await;
+    let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello world"),
         &server,
@@ -671,7 +671,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
     server.stop().await;
 }
 
-/// Tests the error on a machine that is configured for RDMA but has no device.
+/// A gateway that is configured for RDMA but has no device reports why it declines RDMA requests.
 #[tokio::test]
 async fn missing_device_is_reported_with_reason() {
     let Err(reason) = Provider::Verbs.check_available() else {

@@ -1,6 +1,6 @@
 //! Transfers data over a real RDMA device with our client, and verifies the data over plain HTTP.
-//! Covers both public protocols: `s3rdma-rc`, with a long-lived connection, and hipObject's, which
-//! negotiates each transfer.
+//! Covers both public protocols: `s3rdma-rc`, which uses a long-lived connection, and the hipObject
+//! protocol, which negotiates each transfer separately.
 // Without the `verbs` feature, the values that these tests drop have no destructor.
 #![allow(clippy::drop_non_drop)]
 
@@ -31,7 +31,7 @@ use tenfour_types::rdma_token::{Psn, QueuePairToken, RcToken};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-const NEEDS_DEVICE: &str = "needs an RDMA device: tools/with-rxe";
+const TIMEOUT_MESSAGE: &str = "the test timed out; it needs an RDMA device (see tools/with-rxe)";
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the factor by which timeouts are scaled on this machine. The first call also applies the
@@ -54,7 +54,7 @@ fn time_scale() -> u32 {
 async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(TEST_TIMEOUT * time_scale(), future)
         .await
-        .expect(NEEDS_DEVICE)
+        .expect(TIMEOUT_MESSAGE)
 }
 
 async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
@@ -144,9 +144,9 @@ async fn round_trip_objects(
             response.body.unwrap().to_vec()
         };
         let body = copy_to_registered_buffer(&client, &bytes).await;
-        let connected_key = format!("connected-{size}");
+        let s3rdma_key = format!("connected-{size}");
         let put_result = connection
-            .put_object(bucket, &connected_key, &body, &[("x-amz-meta-of", "me")])
+            .put_object(bucket, &s3rdma_key, &body, &[("x-amz-meta-of", "me")])
             .await
             .unwrap();
         assert_eq!(
@@ -164,28 +164,28 @@ async fn round_trip_objects(
         );
         assert!(put_result.headers.contains_key("x-amz-checksum-crc64nvme"));
         assert!(
-            http_get(&connected_key).await == bytes,
-            "{connected_key} over HTTP"
+            http_get(&s3rdma_key).await == bytes,
+            "{s3rdma_key} over HTTP"
         );
-        let negotiated_key = format!("agreed/{size} of ä");
-        let negotiated_put_result = client
-            .put_agreed((bucket, &negotiated_key), None, &body)
+        let hipobject_key = format!("agreed/{size} of ä");
+        let hipobject_put_result = client
+            .put_agreed((bucket, &hipobject_key), None, &body)
             .await
             .unwrap();
-        assert_eq!(negotiated_put_result.etag, put_result.etag);
+        assert_eq!(hipobject_put_result.etag, put_result.etag);
         let path = format!("agreed/{size}%20of%20%C3%A4");
-        assert!(http_get(&path).await == bytes, "{negotiated_key} over HTTP");
+        assert!(http_get(&path).await == bytes, "{hipobject_key} over HTTP");
         drop(body);
         // Read each object back with the other protocol.
         let buffer = client.buffer(size + 7).await.unwrap();
         let get_result = connection
-            .get_object(bucket, &negotiated_key, buffer, None)
+            .get_object(bucket, &hipobject_key, buffer, None)
             .await
             .map_err(|(_, error)| error)
             .unwrap();
         assert!(
             get_result.bytes == size && get_result.buffer[..size] == bytes,
-            "{negotiated_key}"
+            "{hipobject_key}"
         );
         assert_eq!(get_result.headers["content-length"], "0");
         assert_eq!(get_result.headers["x-amz-rdma-reply"], "200");
@@ -195,16 +195,16 @@ async fn round_trip_objects(
             buffer_to_reuse
         };
         let get_result = client
-            .get_agreed((bucket, &connected_key), buffer, 0)
+            .get_agreed((bucket, &s3rdma_key), buffer, 0)
             .await
             .map_err(|(_, error)| error)
             .unwrap();
         assert!(
             get_result.bytes == size && get_result.buffer[..] == bytes,
-            "{connected_key}"
+            "{s3rdma_key}"
         );
         let get_result = connection
-            .get_object(bucket, &connected_key, get_result.buffer, Some(0..1))
+            .get_object(bucket, &s3rdma_key, get_result.buffer, Some(0..1))
             .await;
         let get_result = get_result.map_err(|(_, error)| error).unwrap();
         assert_eq!((get_result.bytes, get_result.buffer[0]), (1, bytes[0]));
@@ -476,13 +476,13 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         let bytes = pattern(4, 2 << 20);
         let body = copy_to_registered_buffer(&client, &bytes).await;
         let mut expected_failures = 0;
-        // The three faults: the descriptor has a wrong remote key ("key"), is longer than the
-        // granted memory ("range"), or names memory that the gateway may not read ("right").
-        for fault in ["key", "range", "right"] {
+        // Test three faults: the descriptor has a wrong remote key ("key"), is longer than the
+        // granted memory ("range"), or names memory that the gateway may not read ("permission").
+        for fault in ["key", "range", "permission"] {
             let connection = client.connect().await.unwrap();
             let queue_pair = connection.pair();
             let (alter_address, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match fault {
-                "right" => {
+                "permission" => {
                     let grant = queue_pair
                         .expose_for_write(client.buffer(bytes.len()).await.unwrap())
                         .unwrap();
@@ -640,8 +640,8 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
 }
 
 /// Returns an unconnected local queue pair, and a description of the gateway's queue pair. The
-/// gateway has already connected its end, so its operations stall until the local end is connected
-/// too.
+/// gateway has already connected its end, so the gateway's RDMA operations stall until the local
+/// end is connected too.
 async fn open_half_connected_queue_pair(
     server: &ModelServer,
     domain: &ForeignDomain,
@@ -679,7 +679,7 @@ async fn no_data_moves_after_an_error_response() {
     with_timeout(async {
         let server = start(token_config()).await;
         let bytes = pattern(11, 1_200_000);
-        let (failing_read_path, timing_out_path) = (
+        let (failing_read_path, failing_write_path) = (
             format!("/photos/k{READ_FAILS_SUFFIX}"),
             format!("/photos/k{WRITE_TIMES_OUT_SUFFIX}"),
         );
@@ -689,8 +689,8 @@ async fn no_data_moves_after_an_error_response() {
         )
         .await;
         let domain = open_raw_domain();
-        for (method, path) in [("GET", &failing_read_path), ("PUT", &timing_out_path)] {
-            let (queue_pair, gateway_end) = open_half_connected_queue_pair(&server, &domain).await;
+        for (method, path) in [("GET", &failing_read_path), ("PUT", &failing_write_path)] {
+            let (queue_pair, gateway_connection) = open_half_connected_queue_pair(&server, &domain).await;
             let buffer = domain.pool().try_lease(bytes.len()).unwrap();
             let (write_grant, read_grant) = match method {
                 "GET" => (Some(queue_pair.expose_for_write(buffer).unwrap()), None),
@@ -701,7 +701,7 @@ async fn no_data_moves_after_an_error_response() {
                 .map(ExposedMemory::remote_address)
                 .or(read_grant.as_ref().map(ExposedMemory::remote_address))
                 .unwrap();
-            let (session, size) = (gateway_end.session, bytes.len() as u64);
+            let (session, size) = (gateway_connection.session, bytes.len() as u64);
             let token = RcToken {
                 session,
                 address: remote_address.address,
@@ -721,9 +721,9 @@ async fn no_data_moves_after_an_error_response() {
             );
             let QueuePairAddress { port, lid, .. } = queue_pair.local_address();
             let (number, gid, psn) = (
-                gateway_end.queue_pair.number,
-                gateway_end.queue_pair.gid,
-                gateway_end.psn.get(),
+                gateway_connection.queue_pair.number,
+                gateway_connection.queue_pair.gid,
+                gateway_connection.psn.get(),
             );
             queue_pair.connect(QueuePairAddress {
                 number,
@@ -766,7 +766,8 @@ fn open_raw_domain() -> ForeignDomain {
     .unwrap()
 }
 
-/// A hipObject transfer whose steps the test sends itself, so that it can violate the protocol.
+/// A hipObject transfer that the test drives step by step, so that the test can violate the
+/// protocol.
 struct PreparedTransfer {
     domain: ForeignDomain,
     queue_pair: ForeignPair,
@@ -908,16 +909,17 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
                         )
                         .await
                 }
-                "another's memory" => {
+                "memory of another transfer" => {
                     transfer
                         .write(size, other_transfer.remote, Some(0xc00c))
                         .await
                 }
                 "too short" => transfer.write(size - 1, destination, Some(0xc00c)).await,
-                "without the cookie" => transfer.write(size, destination, Some(0xbad)).await,
+                "wrong cookie" => transfer.write(size, destination, Some(0xbad)).await,
                 _ => panic!("{fault}"),
             };
-            let is_access_violation = ["beyond the end", "another's memory"].contains(&fault);
+            let is_access_violation =
+                ["beyond the end", "memory of another transfer"].contains(&fault);
             assert_eq!(
                 write_result.is_err(),
                 is_access_violation,
@@ -937,9 +939,9 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
         };
         for fault in [
             "beyond the end",
-            "another's memory",
+            "memory of another transfer",
             "too short",
-            "without the cookie",
+            "wrong cookie",
         ] {
             assert_transfer_fails(fault).await;
         }
@@ -1071,7 +1073,7 @@ async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
             alice_client.connect().await.unwrap(),
         ];
         let Err(error) = bob_client.connect().await else {
-            panic!("the gateway accepted a fifth session although sessions_max is 4")
+            panic!("the gateway accepted a fifth session although `max_sessions` is 4")
         };
         assert!(
             error.to_string().contains("SlowDown") && error.is_retryable(),
@@ -1080,7 +1082,7 @@ async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
         for connection in extra_connections {
             connection.disconnect().await.unwrap();
         }
-        // Objects larger than the whole memory pool are transferred in chunks.
+        // An object larger than the gateway's whole RDMA memory pool is transferred in chunks.
         let bytes = pattern(8, 3 << 20);
         let body = copy_to_registered_buffer(&alice_client, &bytes).await;
         connection

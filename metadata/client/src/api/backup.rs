@@ -7,19 +7,19 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{DiskId, MetaGroupId};
 
-/// Holder name of the lease that keeps the data referenced by the newest backup from being deleted.
-/// This lease belongs to no gateway.
+/// Holder name of the backup lease, which prevents deletion of the data that the newest backup
+/// references. This lease belongs to no gateway.
 pub const BACKUP_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups that are retained while the cluster feature level is below 3. Older
 /// backups are deleted from the disks.
 pub const BACKUPS_RETAINED: usize = 3;
-/// Minimum number of full backups retained regardless of age, together with all later incremental
-/// backups.
+/// Minimum number of full backups that are retained, regardless of age. All incremental backups
+/// that follow them are retained too.
 pub const FULL_BACKUPS_RETAINED_MIN: usize = 2;
 /// Maximum number of full backups retained, regardless of age.
 pub const FULL_BACKUPS_RETAINED_MAX: usize = 6;
 
-/// The backup counter, and the retained backups.
+/// The most recently assigned backup number, and the retained backups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Backups {
     /// The last backup number assigned, even if that backup failed.
@@ -34,25 +34,26 @@ impl Backups {
         self.retained.last()
     }
 
-    /// Returns the highest number of any complete backup. That need not be the most recently
-    /// completed backup, since a slow full backup can finish after later incremental ones.
+    /// Returns the highest number of any complete backup. The backup with that number may not be
+    /// the last one to have completed, because a slow full backup can finish after later
+    /// incremental ones.
     pub fn highest_number(&self) -> u64 {
         self.retained
             .iter()
-            .map(|info| info.number)
+            .map(|backup_info| backup_info.number)
             .max()
             .unwrap_or(0)
     }
 
     /// Whether a backup's stripes may be deleted: the backup is not retained, and a later backup is
-    /// complete. A backup that is in progress, or newer than any that this cluster knows of, is
-    /// therefore never obsolete.
+    /// complete. A backup whose number is above those of all complete backups, such as one in
+    /// progress, is therefore never obsolete.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number < self.highest_number()
             && self
                 .retained
                 .iter()
-                .all(|info| info.number != backup_number)
+                .all(|backup_info| backup_info.number != backup_number)
     }
 }
 
@@ -63,14 +64,15 @@ pub struct BackupInfo {
     /// Time of the snapshot, in milliseconds since the Unix epoch, by the clock of the process that
     /// took the backup.
     pub taken_ms: u64,
-    /// Total size of all snapshots.
+    /// Total size of the snapshots of all metadata groups.
     pub bytes: u64,
     /// The log index of each metadata group's snapshot. From feature level 3 on, this list is kept
     /// only for the newest backup.
     pub applied: Vec<(MetaGroupId, u64)>,
 }
 
-/// The backups and their dependencies, from feature level 3 on.
+/// The retained backups, and the full backups that the incremental ones build on. Used from cluster
+/// feature level 3 on.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BackupSeries {
     pub backups: Backups,
@@ -84,8 +86,8 @@ impl BackupSeries {
         backup_number != self.full.last_started && self.backups.is_obsolete(backup_number)
     }
 
-    /// Whether the latest full backup is incomplete. It may still be running, or its failure may
-    /// not have been detected yet.
+    /// Whether the latest full backup is incomplete. The backup is either still running, or has
+    /// failed without the failure being detected yet.
     pub fn is_full_in_progress(&self) -> bool {
         self.full.last_started
             > self
@@ -125,7 +127,7 @@ pub struct FullBackup {
     pub lost_disks: Vec<DiskId>,
 }
 
-/// A backup that has just completed, from feature level 3 on.
+/// The report of a completed backup. Used from cluster feature level 3 on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishedBackup {
     pub backup: BackupInfo,

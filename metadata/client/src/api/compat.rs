@@ -1,9 +1,10 @@
 //! Encodes messages for processes at earlier cluster feature levels, by omitting the fields that
 //! were appended later.
 //!
-//! postcard is not self-describing, and a process at level 1 rejects trailing bytes. Later levels
-//! accept both the short and the long form (`Frame::decode_extensible`), so messages from level 1
-//! need no conversion. The tests pin the exact bytes that level 1 sent and expected.
+//! postcard is not self-describing, and a process at level 1 rejects trailing bytes. Processes at
+//! later levels accept messages with or without the appended fields (`Frame::decode_extensible`),
+//! so messages from level 1 need no conversion. The tests pin the exact bytes that level 1 sent and
+//! expected.
 
 use crate::api::ClusterResponse;
 use crate::api::cluster::{ClusterStatus, Heartbeat, HeartbeatResponse};
@@ -79,20 +80,21 @@ mod tests {
     use tenfour_placement::ClusterMap;
     use tenfour_types::{ClusterId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId};
 
-    const REPAIR: RepairProgress = RepairProgress {
+    const REPAIR_PROGRESS: RepairProgress = RepairProgress {
         shards_left: 1,
         shards_rebuilt: 2,
         bytes_rebuilt: 3,
         bytes_read: 4,
         bytes_per_second: 5,
     };
-    /// Node 7, epoch 300, disk 3 poisoned, and `REPAIR`.
-    const HEARTBEAT: &[u8] = &[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5];
+    /// Node 7, epoch 300, disk 3 poisoned, and `REPAIR_PROGRESS`.
+    const LEVEL_1_HEARTBEAT_BYTES: &[u8] = &[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5];
     /// Epoch 300.
-    const HEARTBEAT_RESPONSE: &[u8] = &[0xac, 2];
+    const LEVEL_1_HEARTBEAT_RESPONSE_BYTES: &[u8] = &[0xac, 2];
     /// The `Status` variant, cluster id, epoch 300 with an empty map, a lease and its holder, a
-    /// group with pending fences, a silent node, a suspected node, and `REPAIR`.
-    const STATUS: &[u8] = &[
+    /// metadata group with pending fences, a node's time since its last heartbeat, a suspected
+    /// node, and `REPAIR_PROGRESS`.
+    const LEVEL_1_STATUS_BYTES: &[u8] = &[
         2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g', b'w',
         1, 1, 1, 7, 30, 1, 7, 1, 7, 1, 2, 3, 4, 5,
     ];
@@ -121,10 +123,13 @@ mod tests {
             node,
             epoch,
             poisoned_disks: vec![DiskId(3)],
-            repair: REPAIR,
+            repair: REPAIR_PROGRESS,
             ..Heartbeat::default()
         };
-        assert_eq!(decode_body(HEARTBEAT), Some(level_1_heartbeat.clone()));
+        assert_eq!(
+            decode_body(LEVEL_1_HEARTBEAT_BYTES),
+            Some(level_1_heartbeat.clone())
+        );
         let gc_progress = GcProgress {
             rounds: 8,
             ..GcProgress::default()
@@ -138,14 +143,17 @@ mod tests {
             scrub: scrub_progress,
             ..level_1_heartbeat
         };
-        assert_eq!(encode_at_level(Level::FIRST, &heartbeat), HEARTBEAT);
+        assert_eq!(
+            encode_at_level(Level::FIRST, &heartbeat),
+            LEVEL_1_HEARTBEAT_BYTES
+        );
         assert_eq!(
             encode_at_level(Level::NEWEST, &heartbeat),
             postcard::to_stdvec(&heartbeat).unwrap()
         );
 
         assert_eq!(
-            decode_body(HEARTBEAT_RESPONSE),
+            decode_body(LEVEL_1_HEARTBEAT_RESPONSE_BYTES),
             Some(HeartbeatResponse {
                 epoch,
                 latest_scrub_request: 0
@@ -159,7 +167,7 @@ mod tests {
                     latest_scrub_request: 6
                 }
             ),
-            HEARTBEAT_RESPONSE
+            LEVEL_1_HEARTBEAT_RESPONSE_BYTES
         );
 
         let level_1_status = ClusterStatus {
@@ -172,11 +180,11 @@ mod tests {
             fences_pending: vec![MetaGroupId(1)],
             silent_ms: BTreeMap::from([(node, 30)]),
             suspected_nodes: vec![node],
-            repair: BTreeMap::from([(node, REPAIR)]),
+            repair: BTreeMap::from([(node, REPAIR_PROGRESS)]),
             ..ClusterStatus::default()
         };
         assert_eq!(
-            decode_body(STATUS),
+            decode_body(LEVEL_1_STATUS_BYTES),
             Some(ClusterResponse::Status(level_1_status.clone()))
         );
         let status = ClusterStatus {
@@ -187,7 +195,7 @@ mod tests {
         };
         assert_eq!(
             encode_at_level(Level::FIRST, &ClusterResponse::Status(status)),
-            STATUS
+            LEVEL_1_STATUS_BYTES
         );
     }
 }

@@ -44,40 +44,44 @@ impl Delta {
         let window_offsets: HashMap<&[u8], usize> = windows
             .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
-        let (mut ops, mut literal) = (Vec::new(), Vec::new());
-        // `expected_offset` is where the next bytes of `new` are in `old`, if they have not moved.
-        let (mut rest, mut expected_offset) = (new, 0);
-        while let Some((first_byte, tail)) = rest.split_first() {
+        let (mut ops, mut pending_literal) = (Vec::new(), Vec::new());
+        // `expected_offset` is the position in `old` at which the next bytes of `new` are looked
+        // for first. They match there unless bytes were inserted or removed.
+        let (mut remaining_new, mut expected_offset) = (new, 0);
+        while let Some((first_byte, tail)) = remaining_new.split_first() {
             let match_offset: Option<usize> =
-                if common_prefix_len(old, expected_offset, rest) >= WINDOW_BYTES.min(rest.len()) {
+                if common_prefix_len(old, expected_offset, remaining_new)
+                    >= WINDOW_BYTES.min(remaining_new.len())
+                {
                     Some(expected_offset)
                 } else {
-                    rest.get(..WINDOW_BYTES)
+                    remaining_new
+                        .get(..WINDOW_BYTES)
                         .and_then(|window| window_offsets.get(window).copied())
                 };
             match match_offset {
                 Some(offset) => {
-                    let match_len: usize = common_prefix_len(old, offset, rest);
-                    if !literal.is_empty() {
-                        ops.push(DeltaOp::Insert(std::mem::take(&mut literal)));
+                    let match_len: usize = common_prefix_len(old, offset, remaining_new);
+                    if !pending_literal.is_empty() {
+                        ops.push(DeltaOp::Insert(std::mem::take(&mut pending_literal)));
                     }
                     ops.push(DeltaOp::Copy {
                         offset: offset as u32,
                         len: match_len as u32,
                     });
-                    (rest, expected_offset) = (
-                        rest.get(match_len..).unwrap_or_default(),
+                    (remaining_new, expected_offset) = (
+                        remaining_new.get(match_len..).unwrap_or_default(),
                         offset + match_len,
                     );
                 }
                 None => {
-                    literal.push(*first_byte);
-                    (rest, expected_offset) = (tail, expected_offset + 1);
+                    pending_literal.push(*first_byte);
+                    (remaining_new, expected_offset) = (tail, expected_offset + 1);
                 }
             }
         }
-        if !literal.is_empty() {
-            ops.push(DeltaOp::Insert(literal));
+        if !pending_literal.is_empty() {
+            ops.push(DeltaOp::Insert(pending_literal));
         }
         Self {
             ops,
@@ -111,7 +115,7 @@ fn common_prefix_len(old: &[u8], offset: usize, new: &[u8]) -> usize {
     let old: &[u8] = old.get(offset..).unwrap_or_default();
     old.iter()
         .zip(new)
-        .take_while(|(old, new)| old == new)
+        .take_while(|(old_byte, new_byte)| old_byte == new_byte)
         .count()
 }
 
@@ -168,9 +172,9 @@ mod tests {
         fn delta_round_trips_for_arbitrary_inputs(
             old in prop::collection::vec(0..3_u8, 0..300),
             new in prop::collection::vec(0..3_u8, 0..300),
-            kept in any::<[prop::sample::Index; 2]>(),
+            shared_bounds in any::<[prop::sample::Index; 2]>(),
         ) {
-            let [a, b] = kept.map(|kept| kept.index(old.len() + 1));
+            let [a, b] = shared_bounds.map(|bound| bound.index(old.len() + 1));
             let new = [&new[..new.len() / 2], &old[a.min(b)..a.max(b)], &new[new.len() / 2..]].concat();
             prop_assert_eq!(Delta::between(&old, &new).apply(&old), Some(new));
         }

@@ -1,4 +1,4 @@
-//! A cache of values derived from another value, stored alongside it.
+//! A cache that is embedded in a struct and holds values computed from that struct.
 
 use parking_lot::RwLock;
 use std::any::{Any, TypeId};
@@ -16,7 +16,8 @@ impl Memo {
         self.get_or_init_shared(|| Arc::new(init()))
     }
 
-    /// Like [`Memo::get_or_init`], for a value that other memos may hold too.
+    /// Like [`Memo::get_or_init`], but `init` returns an `Arc`, so that several caches can share
+    /// the value.
     pub fn get_or_init_shared<T: Send + Sync + 'static>(
         &self,
         init: impl FnOnce() -> Arc<T>,

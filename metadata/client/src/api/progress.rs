@@ -1,5 +1,5 @@
-//! Progress of background work, which nodes report in every heartbeat. It is only displayed by
-//! `tenfour status`, and no decisions depend on it.
+//! Progress of background work, which nodes report in every heartbeat. The progress is only
+//! displayed by `tenfour status`, and no decisions depend on it.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::DiskId;
@@ -7,7 +7,7 @@ use tenfour_types::DiskId;
 /// Progress of a node's repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepairProgress {
-    /// Shards still to be found or rebuilt, as counted so far.
+    /// Number of shards that still have to be located or rebuilt, among those counted so far.
     pub shards_left: u64,
     /// Shards rebuilt since the node started.
     pub shards_rebuilt: u64,
@@ -27,13 +27,14 @@ pub struct GcProgress {
     /// Shard copies tombstoned as garbage.
     pub copies_tombstoned: u64,
     pub bytes_tombstoned: u64,
-    /// Shard copies in the last pass whose stripe is not committed yet, but still may be.
+    /// Shard copies seen in the last pass whose stripe is not committed yet, but may still be
+    /// committed.
     pub copies_undecided: u64,
-    /// Shard copies in the last pass whose stripe is unknown to the metadata service. These copies
-    /// are kept.
+    /// Shard copies seen in the last pass whose stripe is unknown to the metadata service. These
+    /// copies are kept.
     pub copies_unknown: u64,
-    /// Number of disks on which garbage collection is suspended, because the state mark recorded on
-    /// the disk does not match the metadata service's.
+    /// Number of disks on which garbage collection is suspended, because the disk's state mark (its
+    /// record of the metadata state that it last saw) does not match the metadata service's state.
     pub disks_suspended: u32,
     /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
@@ -63,9 +64,9 @@ pub struct ScrubProgress {
     pub damaged: u64,
     /// Copies that the disk could not read.
     pub unreadable: u64,
-    /// Shards that the stripe table places on this node, but that are absent.
+    /// Shards that should be on this node according to the metadata, but were not found.
     pub missing: u64,
-    /// Shards waiting to be rebuilt, whether or not the scrub found the damage.
+    /// Shards waiting to be rebuilt, including those whose damage was not found by the scrub.
     pub pending_rebuilds: u64,
 }
 
@@ -75,7 +76,8 @@ pub struct OfflineDisk {
     pub disk: DiskId,
     /// The disk's directory; empty if none is configured.
     pub dir: String,
-    /// The disk is still being opened, and will be served afterwards; its shards are not lost.
+    /// Whether the disk is still being opened. If so, it will be served afterwards, and its shards
+    /// are not lost.
     pub is_opening: bool,
     pub reason: String,
 }

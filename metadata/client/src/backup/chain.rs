@@ -1,10 +1,10 @@
 //! Finds the backups needed to restore a point in time: a full backup, and the incremental backups
 //! on top of it.
 //!
-//! For each metadata group 1..n, an incremental backup holds the latest value of every row that
-//! changed between a base log index and the backup's own log index. The incremental backup can
-//! therefore be applied on top of any backup of the same series whose snapshot lies in that range.
-//! The base may be the original one, or a full backup that was being stored at the same time.
+//! For each metadata group except group 0, an incremental backup holds the latest value of every
+//! row that changed between a base log index and the backup's own log index. The incremental backup
+//! can therefore be applied on top of any backup of the same series whose snapshot lies in that
+//! range. That backup may be its parent, or a full backup that was being stored at the same time.
 //!
 //! The chain with the fewest bytes is chosen. If a backup is missing or damaged, another chain may
 //! bypass it.
@@ -20,7 +20,7 @@ pub struct Chain {
 }
 
 impl From<Backup> for Chain {
-    /// The backup must be a full one.
+    /// Creates a chain of one backup, which must be a full backup.
     fn from(backup: Backup) -> Self {
         Self {
             earlier: Vec::new(),
@@ -49,11 +49,12 @@ impl Chain {
 /// The total bytes to read for a chain, and the index of the previous backup in that chain.
 type ChainLink = (u64, Option<usize>);
 
-/// The best chain to each of a set of complete backups.
+/// For each complete backup, the chain with the fewest bytes that ends at that backup.
 pub struct Chains<'a> {
     /// Sorted so that every backup comes after its possible bases.
     backups: Vec<&'a Backup>,
-    /// The best link to each backup, if it can be restored.
+    /// For each entry of `backups`, the last link of its smallest chain; `None` if the backup
+    /// cannot be restored.
     links: Vec<Option<ChainLink>>,
 }
 

@@ -16,11 +16,12 @@ use tenfour_types::{BucketId, BucketName, ConfigVersion, MetaGroupId, SharedMap}
 pub struct Config {
     /// Incremented by every change.
     pub version: ConfigVersion,
-    /// By name.
+    /// Buckets by name.
     pub buckets: SharedMap<BucketName, Bucket>,
-    /// By access key.
+    /// Users by access key.
     pub users: SharedMap<String, User>,
-    /// The metadata group of each of the 1,024 key slots.
+    /// The metadata group that owns each of the 1,024 key slots. Object keys are hashed to key
+    /// slots.
     pub slots: Vec<MetaGroupId>,
     /// Bucket settings by bucket id. A bucket with the default settings has no entry.
     pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
@@ -48,7 +49,7 @@ pub enum ConfigKey {
     Settings(BucketId),
     /// An access key.
     User(String),
-    /// An identity document.
+    /// An IAM document, such as a user, role or policy.
     Document(String),
 }
 
@@ -62,12 +63,12 @@ pub enum ConfigEntry {
     Settings(BucketId, Option<Arc<BucketSettings>>),
     /// An access key.
     User(String, Option<User>),
-    /// An identity document.
+    /// An IAM document, such as a user, role or policy.
     Document(String, Option<String>),
 }
 
 impl ConfigEntry {
-    /// The key whose value this is.
+    /// Returns the key that identifies this entry.
     pub fn key(&self) -> ConfigKey {
         match self {
             Self::Slots(..) => ConfigKey::Slots,
@@ -87,7 +88,8 @@ pub struct ConfigBatch {
     /// [`Identities::revision`] when the batch was read.
     pub identities_revision: u64,
     /// The entries' values at the time when the batch was read. If more batches follow, these
-    /// values may be newer than `version`, so a config is consistent only after the last batch.
+    /// values may be newer than `version`, so a config is consistent only after the last batch has
+    /// been applied.
     pub entries: Vec<ConfigEntry>,
     /// Whether this is the last page, or the last batch of changes.
     pub is_last: bool,
@@ -127,16 +129,17 @@ impl Config {
     /// Returns a value derived from many config entries. The value is computed incrementally, at
     /// most once per version.
     ///
-    /// `update_value` receives the value for some other version (older or newer) and that version's
-    /// config, and returns the value for `self`. `T::default()` must be the value for an empty
-    /// config.
+    /// `update_value` receives the most recently derived value, and the config (older or newer than
+    /// `self`) that it was derived from. It must return the value for `self`. `T::default()` must
+    /// be the value for an empty config.
     pub fn derive<T: Default + Send + Sync + 'static>(
         &self,
         update_value: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
     ) -> Arc<T> {
         self.memo.get_or_init_shared(|| {
             let latest_derived = self.lineage.get_or_init(LatestDerived::<T>::default);
-            // Concurrent callers wait here, and then find nothing left to update.
+            // Concurrent callers wait for this lock, and then find that the value is already up to
+            // date.
             let mut latest_derived = latest_derived.lock();
             let value = update_value(&latest_derived.1, &latest_derived.0);
             // Store the config without its `lineage` field, which would otherwise form a reference
@@ -211,7 +214,7 @@ impl Config {
     }
 }
 
-/// Named sets, none of which is empty.
+/// Sets indexed by name. A set is removed when it becomes empty.
 type NamedSets<T> = SharedMap<String, SharedMap<T, ()>>;
 
 #[derive(Clone, Default)]

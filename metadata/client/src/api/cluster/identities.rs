@@ -5,14 +5,14 @@ use super::User;
 use serde::{Deserialize, Serialize};
 use tenfour_types::SharedMap;
 
-/// Maximum size of a document.
+/// Maximum size of one IAM document.
 pub const IDENTITY_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Identities {
     /// Incremented by every change.
     pub revision: u64,
-    /// By name, such as `user/alice`.
+    /// Document texts by name, such as `user/alice`.
     pub documents: SharedMap<String, String>,
 }
 
@@ -22,7 +22,7 @@ pub struct IdentityChange {
     /// The revision that the change is based on. The change is rejected if there is a newer
     /// revision.
     pub revision: u64,
-    /// Documents by name; `None` removes one.
+    /// The documents to write, as (name, text). A text of `None` removes the document.
     pub documents: Vec<(String, Option<String>)>,
     /// Access keys to create or update.
     pub put_users: Vec<User>,

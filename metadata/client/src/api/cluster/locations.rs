@@ -1,5 +1,5 @@
-//! Tracks which replicas host each metadata group. Until groups are first moved, every group runs
-//! on every replica and nothing is tracked.
+//! Tracks which replicas host each metadata group. Until the first time that a group is moved,
+//! every group runs on every replica and nothing is tracked.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,14 +20,15 @@ pub struct GroupMove {
     pub group: MetaGroupId,
     pub from: u64,
     pub to: u64,
-    /// The move was cancelled: the new replica is removed unless it is already a voter.
+    /// Whether the move was cancelled. If so, the destination replica is removed from the group,
+    /// unless it has already become a voter.
     pub is_cancelled: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locations {
-    /// Each group's location, as reported by the group itself. A missing group has not reported
-    /// yet.
+    /// Each group's location, as reported by the group itself. A group has no entry until it has
+    /// reported its location.
     pub groups: BTreeMap<MetaGroupId, Location>,
     /// The move in progress; at most one at a time.
     pub current_move: Option<GroupMove>,

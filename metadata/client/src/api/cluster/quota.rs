@@ -13,7 +13,7 @@ const DOCUMENT_NAME: &str = "quota";
 pub struct Quota {
     /// Logical bytes, as uploaded by clients (before erasure coding).
     pub bytes: Option<u64>,
-    /// Objects, counting every version.
+    /// Number of objects. Each version counts as one object.
     pub objects: Option<u64>,
     /// Number of buckets; applies to users only.
     pub buckets: Option<u64>,
@@ -50,7 +50,7 @@ impl Quota {
         let mut quota = Self::default();
         for (name, value) in text
             .split_whitespace()
-            .filter_map(|word| word.split_once('='))
+            .filter_map(|assignment| assignment.split_once('='))
         {
             let value = value.parse().ok();
             match name {

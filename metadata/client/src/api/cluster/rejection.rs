@@ -50,7 +50,7 @@ pub enum ClusterRejection {
     /// The number of placement groups or metadata groups is zero or too large.
     #[error("the requested number of placement groups or metadata groups is zero or too large")]
     InvalidGroupCount,
-    #[error("an access key must have 1 to {} bytes", ACCESS_KEY_BYTES_MAX)]
+    #[error("an access key must be 1 to {} bytes long", ACCESS_KEY_BYTES_MAX)]
     InvalidAccessKeyLength,
     #[error("another backup of the metadata has just been started")]
     BackupAlreadyStarted,
@@ -58,7 +58,7 @@ pub enum ClusterRejection {
     BackupSuperseded,
     #[error("node {number} is marked out; run `tenfour admin node return {number}` to bring it back", number = .0.0)]
     NodeIsOut(NodeId),
-    /// No other node could take over the node's slots.
+    /// No other node could take over the node's placement group slots.
     #[error("no other node is left to take over this node's shards")]
     LastNode,
     #[error("node {} is not a new node waiting to be admitted; only a new node can replace an existing one", .0.0)]
@@ -96,7 +96,8 @@ pub enum ClusterRejection {
     CannotSplit(MetaGroupId),
     #[error("nothing to cancel: no metadata group is in the copy phase of a split")]
     NoSplitToCancel,
-    /// Only one group can move at a time, and not during a split.
+    /// Another move is in progress. Only one metadata group can move at a time, and moves and
+    /// splits cannot overlap.
     #[error("metadata group {number} is being moved; wait until `tenfour admin move-group` shows that \
          the move has finished", number = .0.0)]
     MoveInProgress(MetaGroupId),
@@ -106,14 +107,14 @@ pub enum ClusterRejection {
     CannotMove(MetaGroupId),
     #[error("nothing to cancel: no metadata group is being moved")]
     NoMoveToCancel,
-    /// The settings of one bucket exceed their limit.
+    /// The settings of one bucket exceed their size limit.
     #[error(
         "the lifecycle, notification, CORS and tag settings of a bucket are limited to {} KiB \
          together: use fewer or shorter rules",
         BUCKET_SETTINGS_BYTES_MAX >> 10
     )]
     BucketSettingsTooLarge,
-    /// The settings of one owner's buckets exceed their limit.
+    /// The settings of one owner's buckets exceed their total size limit.
     #[error(
         "the buckets of this owner are limited to {} MiB of lifecycle, notification, CORS and tag \
          settings in total, not counting the first {} KiB of each bucket; remove rules from one of the owner's other buckets",
@@ -121,11 +122,11 @@ pub enum ClusterRejection {
         BUCKET_ALLOWANCE_BYTES >> 10
     )]
     OwnerSettingsFull { limit_bytes: u64 },
-    /// An identity document or access key exceeds its limit.
+    /// An IAM document or access key exceeds its size limit.
     #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IDENTITY_BYTES_MAX >> 10)]
     IdentityTooLarge,
     #[error(
-        "stripes can be shortened to survive the loss of 1 to {} nodes",
+        "the number of node losses that stripes must survive has to be between 1 and {}",
         tenfour_placement::NODE_LOSSES_MAX
     )]
     InvalidNodeLosses,

@@ -36,9 +36,9 @@ impl SplitHistory {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SplitPhase {
-    /// The replicas are copying the group, which still serves all its keys.
+    /// The replicas are copying the parent group, which still serves all its keys.
     Copying,
-    /// The new group owns half of the keys, and is being bootstrapped.
+    /// The child group owns half of the parent's keys, and is being bootstrapped.
     Bootstrapping,
     /// Both groups serve requests, and each deletes the rows whose keys now belong to the other.
     Trimming,
@@ -50,7 +50,7 @@ pub struct Split {
     pub parent: MetaGroupId,
     pub child: MetaGroupId,
     pub phase: SplitPhase,
-    /// The replicas that have an up-to-date copy.
+    /// The replicas that have an up-to-date copy of the parent group.
     pub replicas_with_copy: BTreeSet<u64>,
 }
 
@@ -58,7 +58,8 @@ pub struct Split {
 pub struct Splits {
     /// The split in progress; at most one at a time.
     pub current: Option<Split>,
-    /// Object count above which a group is split automatically; `None` if disabled.
+    /// Object count above which a group is split automatically; `None` if automatic splitting is
+    /// disabled.
     pub objects_max: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Progress of a group's lifecycle scan.
+//! Progress of a metadata group's lifecycle scan.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ObjectKey};
@@ -15,8 +15,8 @@ pub struct LifecycleScanProgress {
     pub bucket: BucketId,
     /// The key after which the scan resumes; `None` at the start of the bucket.
     pub after: Option<ObjectKey>,
-    /// Versions and uploads scanned.
+    /// Number of object versions and multipart uploads scanned.
     pub rows: u64,
-    /// Versions and uploads that expired and were removed.
+    /// Number of object versions and multipart uploads that expired and were removed.
     pub removed: u64,
 }

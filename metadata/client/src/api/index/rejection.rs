@@ -1,4 +1,4 @@
-//! Errors with which metadata groups 1..n reject commands.
+//! Errors with which the metadata groups that hold objects (all except group 0) reject commands.
 
 use super::Usage;
 use serde::{Deserialize, Serialize};
@@ -24,8 +24,8 @@ pub enum IndexRejection {
     /// A part that is not the last is smaller than `PART_BYTES_MIN`.
     #[error("part {0} is smaller than the minimum part size")]
     PartTooSmall(u32),
-    /// The shards were written under a map so old that their locations can no longer be determined.
-    /// The caller must write the shards again.
+    /// The shards were written under a cluster map so old that their locations can no longer be
+    /// determined. The caller must write the shards again.
     #[error("cannot commit shards that were written under a cluster map older than epoch {oldest}")]
     StaleEpoch {
         /// The oldest accepted epoch.
@@ -45,7 +45,8 @@ pub enum IndexRejection {
     /// applied.
     #[error("the gateway's metadata lease has ended")]
     LeaseEnded,
-    /// The command is below its lease's watermark: its reply is no longer known.
+    /// The command's sequence number is below its lease's watermark, the number below which the
+    /// gateway has reported all commands as finished. The stored reply was therefore discarded.
     #[error(
         "the result of the retried command is no longer stored: its gateway had already reported \
          the command as finished"
@@ -62,7 +63,8 @@ pub enum IndexRejection {
     /// The version is a delete marker, to which the request does not apply.
     #[error("the version is a delete marker")]
     IsDeleteMarker,
-    /// The group's share of the bucket's quota cannot accommodate this additional usage.
+    /// The write would exceed this metadata group's share of the bucket's quota. The field is the
+    /// usage that the write would add.
     #[error("the write would exceed the bucket's quota")]
     QuotaExceeded(Usage),
     /// The key moved to another group in a split. The caller must refresh the config, and send the

@@ -18,6 +18,6 @@ pub struct Repackable {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepackPage {
     pub candidates: Vec<Repackable>,
-    /// The last row scanned, if more follow.
+    /// The key of the last row scanned, after which the next page starts; `None` on the last page.
     pub after: Option<Vec<u8>>,
 }

@@ -1,10 +1,12 @@
-//! Counts of stripes by shape, and the new data of a version that is restriped.
+//! Types for restriping: stripe counts by shape (number of data shards), and the rewritten copy of
+//! an object version's data.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{CommandId, Extent, Shape, StripeRow};
 
-/// The number of stripe rows of each shape, including those that only replaced data references.
+/// The number of stripe rows of each shape, including stripes that hold only overwritten or deleted
+/// data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShapeCounts([u64; DATA_SHARDS]);
 
@@ -20,8 +22,8 @@ impl ShapeCounts {
     /// Returns the number of stripes that are wider than `shape`.
     pub fn wider_than(&self, shape: Shape) -> u64 {
         Shape::all()
-            .filter(|other| *other > shape)
-            .map(|other| self.get(other))
+            .filter(|other_shape| *other_shape > shape)
+            .map(|other_shape| self.get(other_shape))
             .sum()
     }
 
@@ -35,13 +37,13 @@ impl ShapeCounts {
 /// committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RestripedCopy {
-    /// The `Manifest::version` that was read. The command fails with `PreconditionFailed` if it has
-    /// changed since.
+    /// The `Manifest::version` that was read. The restripe command fails with `PreconditionFailed`
+    /// if the manifest has changed since then.
     pub source: CommandId,
     /// The part number, for a multipart object.
     pub part: Option<u32>,
-    /// All bytes in order.
+    /// The extents that hold the copied data, in object order.
     pub extents: Vec<Extent>,
-    /// The stripes that the extents name.
+    /// The rows of the stripes that `extents` refers to.
     pub stripes: Vec<StripeRow>,
 }

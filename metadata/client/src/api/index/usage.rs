@@ -1,4 +1,4 @@
-//! Bucket usage and quota shares within a group.
+//! Bucket usage and quota shares within one metadata group.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +40,7 @@ impl Usage {
     }
 }
 
-/// A group's share of a bucket's quota: `None` where there is no limit.
+/// A metadata group's share of a bucket's quota. A field is `None` if it has no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaShare {
     pub objects: Option<u64>,
@@ -52,6 +52,7 @@ pub struct QuotaShare {
 pub struct BucketUsage {
     pub used: Usage,
     pub share: QuotaShare,
-    /// Revision of the distribution that assigned the share.
+    /// Revision number of `share`. It increases when the quota is redistributed among the metadata
+    /// groups.
     pub revision: u64,
 }
