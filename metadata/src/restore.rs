@@ -5,11 +5,11 @@
 //! as members with lost stores, and rejoin when they start with empty directories.
 //!
 //! Replicas are built in staging directories, and installed when all are complete
-//! ([`StagedRestore::install`]). An interrupted restore starts over, or resumes if only the
-//! installation was left.
+//! ([`StagedRestore::install`]). A restore that was interrupted during staging starts over. One
+//! that was interrupted during installation resumes.
 //!
-//! Invariant: a directory that holds a replica is never written to, and its contents stay in place
-//! until all new replicas are complete.
+//! Invariant: an existing replica's files are never modified, and are moved aside only after all
+//! new replicas are complete.
 //!
 //! The cluster keeps its id. The replicas get new incarnations, so that no old replica is accepted
 //! if it comes back.
@@ -40,7 +40,7 @@ use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
 /// Appended to the marker file's text if the source is a surviving replica rather than a backup.
-const FROM_REPLICA_SUFFIX: &str = " of a replica";
+const FROM_REPLICA_MARKER_SUFFIX: &str = " of a replica";
 /// Error text for a location where neither the restored replica nor its staging directory exists. A
 /// mount or unmount can cause this, because the staging directory is inside the replica's directory
 /// if that is a mount point, and next to it otherwise.
@@ -51,7 +51,7 @@ const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missin
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaLocation {
     pub address: HostPort,
-    /// Must be missing or empty.
+    /// The replica's directory. It must be missing or empty when the replica is installed.
     pub dir: PathBuf,
 }
 
@@ -126,9 +126,10 @@ pub struct RestoreInput<'a, 's> {
     pub other_replicas: &'a BTreeMap<u64, HostPort>,
     /// The ids that were in use when the cluster stopped, and that must not be issued again.
     pub used_ids: &'a UsedIds,
-    /// All shards on the disks, in stripe order. `None` skips the comparison.
+    /// All shards on the disks, in stripe order. With `None`, the restored metadata is not compared
+    /// with the disks.
     pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
-    /// Called for each stripe on which the restored table and the disks disagree.
+    /// Called for each stripe whose restored metadata does not match the shards on the disks.
     pub on_mismatch: &'a mut dyn FnMut(Mismatch),
 }
 
@@ -143,7 +144,7 @@ pub struct StagedRestore {
 impl StagedRestore {
     /// Whether the source was a surviving replica rather than a backup.
     pub fn is_from_replica(&self) -> bool {
-        self.marker.contains(FROM_REPLICA_SUFFIX)
+        self.marker.contains(FROM_REPLICA_MARKER_SUFFIX)
     }
 
     /// Returns when staging completed, in milliseconds since the Unix epoch. The staged replicas
@@ -208,7 +209,7 @@ pub fn find_interrupted(
 
 /// Builds all replicas in their staging directories. Must be called on a blocking thread of a tokio
 /// runtime.
-pub fn restore(
+pub fn stage_restore(
     locations: &BTreeMap<u64, ReplicaLocation>,
     input: RestoreInput<'_, '_>,
 ) -> Result<(StagedRestore, ComparisonTotals), RestoreError> {
@@ -262,7 +263,7 @@ pub fn restore(
     }
     drop(first_replica);
     let origin_suffix = if matches!(source, RestoreSource::Replica(_)) {
-        FROM_REPLICA_SUFFIX
+        FROM_REPLICA_MARKER_SUFFIX
     } else {
         ""
     };
@@ -318,8 +319,8 @@ pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
     ReplicaDir::new(dir).is_vacant()
 }
 
-/// Whether `dir` is vacant, or holds a store in which no group ever started. Such a store results
-/// if replicas are started after all of them lost their stores. Blocks.
+/// Whether `dir` is vacant, or holds a store in which no group ever started. Such a store is
+/// created if all replicas lose their stores and are then started again. Blocks.
 pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     let log_dir = dir.join("log");
     let Some(identity) = Identity::read_unchecked(dir).filter(|_| log_dir.join("db").exists())
@@ -327,7 +328,7 @@ pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
         return is_vacant(dir);
     };
     let database = Database::open(&log_dir)?;
-    // A damaged store may look unused.
+    // Check the store first, because a damaged store may look unused.
     identity.check_store(dir, &database)?;
     Ok(database.is_unused()?)
 }
@@ -346,6 +347,6 @@ fn dir_error(dir: &Path, error: io::Error) -> RestoreError {
     }
 }
 
-fn group_error(group: u16, error: TableError) -> RestoreError {
+fn backup_error(group: u16, error: TableError) -> RestoreError {
     RestoreError::Backup { group, error }
 }

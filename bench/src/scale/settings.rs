@@ -14,7 +14,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_access::directory::{self, Entity, PolicyHolder};
-use tenfour_metadata::restore::{ReplicaLocation, RestoreInput, RestoreSource, restore};
+use tenfour_metadata::restore::{ReplicaLocation, RestoreInput, RestoreSource, stage_restore};
 use tenfour_metadata::server::bench::{ClusterGroup, IndexGroup};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
@@ -458,6 +458,6 @@ fn restore_to(
         shards: None,
         on_mismatch: &mut |_| {},
     };
-    let (restored_state, _) = restore(&BTreeMap::from([(1, location)]), restore_input)?;
+    let (restored_state, _) = stage_restore(&BTreeMap::from([(1, location)]), restore_input)?;
     Ok(restored_state.install()?)
 }

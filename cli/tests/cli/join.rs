@@ -259,7 +259,7 @@ fn all_replicas_are_replaced_without_editing_files() {
     let unknown_token_output = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
     assert!(
         !unknown_token_output.status.success()
-            && output_text(&unknown_token_output).contains("does not recognise this token"),
+            && output_text(&unknown_token_output).contains("does not recognise this join token"),
         "{unknown_token_output:?}"
     );
     assert!(!hosts.config_dir("new-node").exists());

@@ -17,8 +17,8 @@ pub fn add_path_context(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use
 
 /// Creates a directory and any missing ancestors, and makes all their entries durable. Blocking.
 ///
-/// Existing ancestors are synced too, up to the root of the file system, because their creator may
-/// have crashed before syncing them.
+/// Existing ancestors are synced too, up to the root of the file system, because the process that
+/// created them may have crashed before syncing them.
 pub fn create(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
     let mut child_dir = dir.canonicalize().map_err(add_path_context(dir))?;
@@ -46,7 +46,8 @@ pub fn create(dir: &Path) -> io::Result<()> {
 /// belongs to another user and its parent is world-writable.
 pub fn create_private(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
-    // If `dir` is a symlink, check the link's owner, who could point it elsewhere at any time.
+    // If `dir` is a symlink, check the owner of the link itself, because that user could repoint
+    // the link at any time.
     let owner_uid = dir.symlink_metadata().map_err(add_path_context(dir))?.uid();
     if owner_uid != rustix::process::geteuid().as_raw()
         && is_in_world_writable_dir(dir).map_err(add_path_context(dir))?
@@ -72,8 +73,8 @@ fn is_in_world_writable_dir(dir: &Path) -> io::Result<bool> {
     Ok(parent.metadata()?.mode() & 0o002 != 0)
 }
 
-/// Syncs the directory entries of a fjall database's keyspaces. Call it before writing to them.
-/// Blocking.
+/// Syncs the directory entries of a fjall database's keyspaces. Call this before writing to the
+/// keyspaces. Blocking.
 ///
 /// fjall 3 does not sync these entries itself. After a power failure, fjall treats a keyspace whose
 /// directory is missing as deleted, and silently omits its rows from recovery.

@@ -1,10 +1,10 @@
-//! Compares a restored stripe table with the shards on the disks. Both are read in stripe order and
-//! merged, so memory use is bounded.
+//! Compares the restored stripe rows (the stripe table) with the shards on the disks. Both are read
+//! in stripe order and merged, so memory use is bounded.
 //!
 //! A row is corrected if its shards are not where the restored map expects them. Stripes that are
 //! on the disks but have no row are counted and reported, but never modified.
 
-use super::{RestoreError, group_error};
+use super::{RestoreError, backup_error};
 use crate::raft::Tables;
 use crate::state::{is_garbage, may_hold_stripes_of, replace_overrides};
 use crate::table::{Overlay, ScanControl, Space, TableError};
@@ -37,7 +37,7 @@ pub struct ComparisonTotals {
     pub config: Arc<Config>,
 }
 
-/// A stripe on which the table and the disks disagree.
+/// A stripe whose restored metadata does not match the shards on the disks.
 pub enum Mismatch {
     /// The stripe is in the table, but too few of its shards were found.
     Unreadable(StripeId),
@@ -68,7 +68,7 @@ impl RowCursor<'_> {
                 .tables
                 .read(|table| read_page(table, self.after))?
                 .into();
-            self.after = self.buffered_rows.back().map(|last| last.id);
+            self.after = self.buffered_rows.back().map(|last_row| last_row.id);
             self.is_done = self.buffered_rows.is_empty();
         }
         Ok(self.buffered_rows.front().map(|row| row.id))
@@ -114,7 +114,7 @@ pub(super) fn compare(
         for cursor in &mut cursors {
             let stripe_id = cursor
                 .peek()
-                .map_err(|error| group_error(cursor.group.0, error))?;
+                .map_err(|error| backup_error(cursor.group.0, error))?;
             next_stripe_id = next_stripe_id.into_iter().chain(stripe_id).min();
         }
         report_unknown_stripes(
@@ -131,24 +131,25 @@ pub(super) fn compare(
         while let Some(shard) = inventory.next_if(|shard| shard.stripe == stripe_id) {
             shards.push(shard);
         }
-        let mut is_counted = false;
+        let mut is_stripe_counted = false;
         for cursor in &mut cursors {
             let Some(row) = cursor.buffered_rows.pop_front_if(|row| row.id == stripe_id) else {
                 continue;
             };
             let mut discarded_totals = ComparisonTotals::default();
-            let stripe_totals = if is_counted {
+            let stripe_totals = if is_stripe_counted {
                 &mut discarded_totals
             } else {
                 &mut *totals
             };
-            let (overrides, readable_shards) = locate_shards(map, &row, &shards, stripe_totals);
+            let (overrides, readable_shard_count) =
+                locate_shards(map, &row, &shards, stripe_totals);
             stripe_totals.stripe_count += 1;
-            if readable_shards < row.shape().data_shards() && !is_counted {
+            if readable_shard_count < row.shape().data_shards() && !is_stripe_counted {
                 stripe_totals.unreadable_stripes += 1;
                 on_mismatch(Mismatch::Unreadable(stripe_id));
             }
-            is_counted = true;
+            is_stripe_counted = true;
             if overrides != row.overrides {
                 cursor.corrections.push((row, overrides));
             }
@@ -164,7 +165,7 @@ fn locate_shards(
     shards: &[StoredShard],
     totals: &mut ComparisonTotals,
 ) -> (Vec<Override>, usize) {
-    let (mut overrides, mut readable_shards) = (Vec::new(), 0);
+    let (mut overrides, mut readable_shard_count) = (Vec::new(), 0);
     for index in row.shards() {
         let holds_shard = |disk: DiskId| {
             let digest = row.digests.get(index.get());
@@ -176,7 +177,7 @@ fn locate_shards(
             .iter()
             .map(|shard| shard.disk)
             .find(|disk| holds_shard(*disk));
-        readable_shards += usize::from(found_disk.is_some());
+        readable_shard_count += usize::from(found_disk.is_some());
         let recorded_disk = row.override_for(index);
         let disk = match found_disk {
             None => recorded_disk,
@@ -193,11 +194,11 @@ fn locate_shards(
         };
         overrides.extend(disk.map(|disk| Override { index, disk }));
     }
-    (overrides, readable_shards)
+    (overrides, readable_shard_count)
 }
 
-/// Reports the stripes that are in no table, up to but excluding `end_stripe`, or all remaining
-/// ones if it is `None`.
+/// Reports the stripes that are on the disks but have no stripe row. Stops before `end_stripe`, or
+/// at the end of the inventory if that is `None`.
 fn report_unknown_stripes(
     tables_by_group: &[Tables],
     end_stripe: Option<StripeId>,
@@ -208,12 +209,12 @@ fn report_unknown_stripes(
     while let Some(first_shard) =
         inventory.next_if(|shard| end_stripe.is_none_or(|end_stripe| shard.stripe < end_stripe))
     {
-        let mut index_mask = 1u16 << first_shard.index.get();
+        let mut found_shard_mask = 1u16 << first_shard.index.get();
         while let Some(shard) = inventory.next_if(|shard| shard.stripe == first_shard.stripe) {
-            index_mask |= 1 << shard.index.get();
+            found_shard_mask |= 1 << shard.index.get();
         }
         let origin_group = first_shard.stripe.meta_group;
-        // Stripes of metadata backups are in no table.
+        // Skip the stripes of metadata backups, which never have rows.
         let is_from_object_metadata_group =
             (1..=tables_by_group.len()).contains(&usize::from(origin_group.0));
         let mut is_known_garbage = true;
@@ -225,12 +226,13 @@ fn report_unknown_stripes(
                 Ok(!may_hold_stripes_of(table, origin_group)?
                     || is_garbage(table, first_shard.stripe)?)
             });
-            is_known_garbage &= result.map_err(|error| group_error(group, error))?;
+            is_known_garbage &= result.map_err(|error| backup_error(group, error))?;
         }
         if !is_known_garbage {
             totals.newer_stripes += 1;
-            // No row gives the shape, but a readable stripe has no more data shards than were found.
-            let data_shards = u64::from(index_mask.count_ones()).min(DATA_SHARDS as u64);
+            // The stripe's shape is unknown without its row. If the stripe is readable, the number
+            // of shards found is an upper bound on its number of data shards.
+            let data_shards = u64::from(found_shard_mask.count_ones()).min(DATA_SHARDS as u64);
             totals.newer_bytes +=
                 data_shards * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
             on_mismatch(Mismatch::NewerThanBackup(first_shard.stripe));
@@ -319,13 +321,13 @@ mod tests {
         shards[4] = stored_shard(4, 40, 4);
         shards.remove(6);
         let mut totals = ComparisonTotals::default();
-        let (overrides, readable_shards) = locate_shards(&map, &row, &shards, &mut totals);
+        let (overrides, readable_shard_count) = locate_shards(&map, &row, &shards, &mut totals);
         assert_eq!(
             overrides,
             [override_at(1, 91), override_at(4, 40), override_at(6, 60)]
         );
         assert_eq!(
-            (readable_shards, totals.moved_shards),
+            (readable_shard_count, totals.moved_shards),
             (TOTAL_SHARDS - 3, 2)
         );
     }

@@ -1,8 +1,8 @@
-//! Loads a group's empty tables from backups: first its last full snapshot, then each later
+//! Fills a group's empty tables from backups: first the group's last full snapshot, then each later
 //! incremental backup.
 
 use super::RestoreError;
-use super::group_error;
+use super::backup_error;
 use crate::raft::{Tables, last_applied_id};
 use crate::table::{TableError, read_increment};
 use std::io::{self, Read};
@@ -12,14 +12,15 @@ use tenfour_types::MetaGroupId;
 /// Opens one group's snapshot in the backup with the given number.
 pub type OpenSnapshot<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn Read + Send>> + 'a;
 
-/// Loads one group's tables. The streams carry their own integrity checks.
+/// Loads one group's tables. Each snapshot stream is verified by its own checksums while it is
+/// read.
 pub(super) fn load_tables(
     group: MetaGroupId,
     tables: &Tables,
     chain: &Chain,
     open_snapshot: &mut OpenSnapshot<'_>,
 ) -> Result<(), RestoreError> {
-    let to_error = |error| group_error(group.0, error);
+    let to_error = |error| backup_error(group.0, error);
     let mut snapshots = Vec::new();
     for backup in chain.backups().rev() {
         let group_snapshot = backup

@@ -1,9 +1,10 @@
 //! Staging and installation of a restored replica's directory.
 //!
 //! The replica is normally built next to its directory and installed by one rename. A mount point
-//! cannot be renamed, so there the replica is built in a subdirectory, and its entries are moved up
-//! one at a time. The identity file and then the marker file are moved last. A directory without an
-//! identity file is not a replica, so starting the service during the installation changes nothing.
+//! cannot be renamed, so in that case the replica is built in a subdirectory, whose entries are
+//! then moved into the mount point one at a time. The identity file and then the marker file are
+//! moved last. A directory without an identity file is not a replica, so starting the service
+//! during the installation changes nothing.
 
 use super::{RestoreError, dir_error};
 use crate::store::Identity;
@@ -18,9 +19,9 @@ use std::time::UNIX_EPOCH;
 const STAGING_NAME: &str = "restoring";
 /// Identifies the restore that built a directory. Written once all replicas are complete.
 const MARKER_FILE: &str = "restored";
-/// Precedes the timestamp in the name of a directory that was moved aside.
+/// Prefix of the timestamp in the name of a directory that was moved aside.
 const MOVED_ASIDE_PREFIX: &str = "before-";
-/// Present on a new file system.
+/// The directory that `mkfs` creates. A mount point that holds nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// A replica's directory, which need not exist.
@@ -194,7 +195,7 @@ mod tests {
                 fs::create_dir(dir.join(LOST_AND_FOUND)).unwrap();
             }
             create_replica_files(&replica_dir.staging_dir(), "new");
-            write_marker(&replica_dir.staging_dir(), "all are whole").unwrap();
+            write_marker(&replica_dir.staging_dir(), "test marker").unwrap();
             assert!(!replica_dir.is_vacant().unwrap() && replica_dir.is_occupied().unwrap());
             assert!(matches!(
                 replica_dir.install(),
@@ -214,7 +215,7 @@ mod tests {
             for file in ["identity", "log/db"] {
                 assert_eq!(fs::read_to_string(dir.join(file)).unwrap(), "new");
             }
-            assert_eq!(read_marker(&dir).unwrap().unwrap(), "all are whole");
+            assert_eq!(read_marker(&dir).unwrap().unwrap(), "test marker");
             assert!(
                 UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - marker_time_ms(&dir).unwrap()
                     < 60_000

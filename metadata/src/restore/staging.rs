@@ -2,13 +2,13 @@
 //! log to start after the last applied entry.
 //!
 //! A child group (one created by a split) starts as it would on any replica: from its own tables,
-//! or from a copy of its parent as of the split. If the surviving replica's parent group had not
-//! applied the split yet, the child starts later, once the split is applied
+//! or from a copy of its parent as of the split. If the parent group had not applied the split yet
+//! on the surviving replica, the child starts later, once the split is applied
 //! (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{ComparisonTotals, Mismatch, ReplicaLocation, RestoreError, RestoreSource, Survivor};
-use super::{compare, dir_error, group_error, load};
+use super::{backup_error, compare, dir_error, load};
 use crate::raft::{Tables, last_applied_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
@@ -68,7 +68,7 @@ impl StagedReplica {
         for group in self.groups.len() as u16..=last_group {
             let tables = Tables::open(group, &self.database, &self.dir);
             self.groups
-                .push(tables.map_err(|error| group_error(group, error))?);
+                .push(tables.map_err(|error| backup_error(group, error))?);
         }
         Ok(())
     }
@@ -99,7 +99,7 @@ impl StagedReplica {
         };
         let config = cluster_tables
             .read(|table| cluster_config(table))
-            .map_err(|error| group_error(0, error))?;
+            .map_err(|error| backup_error(0, error))?;
         for (child, parent) in &config.grouping.parents {
             if usize::from(child.0) < self.groups.len() {
                 continue;
@@ -122,7 +122,7 @@ impl StagedReplica {
         self.open_groups_up_to(source.groups.len().saturating_sub(1) as u16)?;
         self.pending_splits.clone_from(&source.pending_splits);
         for ((group, tables), source_tables) in (0..).zip(&self.groups).zip(&source.groups) {
-            copy_tables(source_tables, tables).map_err(|error| group_error(group, error))?;
+            copy_tables(source_tables, tables).map_err(|error| backup_error(group, error))?;
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ impl StagedReplica {
         for (group, tables) in started_groups.filter(|_| restored_backup.is_none()) {
             let fence_number = tables
                 .read(|table| last_fence(table))
-                .map_err(|error| group_error(group, error))?;
+                .map_err(|error| backup_error(group, error))?;
             last_fences.push((MetaGroupId(group), fence_number));
         }
         let now_s = SystemTime::now()
@@ -188,13 +188,14 @@ impl StagedReplica {
             let result = changes_result
                 .and_then(|changes| tables.commit(changes))
                 .and_then(|()| tables.checkpoint());
-            result.map_err(|error| group_error(group, error))?;
+            result.map_err(|error| backup_error(group, error))?;
         }
         Ok(())
     }
 
-    /// Arranges for each pending child group to receive the fences that follow its split fence,
-    /// which its parent has not received yet. Returns the first group for which this is impossible.
+    /// For each child group that has not started, finds the split fence among its parent's pending
+    /// fences, and makes the child resume with the fence after that one. Returns the first group
+    /// that cannot resume.
     fn resume_splits(
         &self,
         cluster_tables: &mut dyn TableMut,
@@ -214,7 +215,7 @@ impl StagedReplica {
         Ok(None)
     }
 
-    /// Compares the stripe table with the disks, and corrects it.
+    /// Compares the stripe rows with the shards on the disks, and corrects the rows' overrides.
     pub(super) fn compare(
         &self,
         shards: Option<&mut dyn Iterator<Item = StoredShard>>,
@@ -226,10 +227,10 @@ impl StagedReplica {
         };
         let map = cluster_tables
             .read(|table| cluster_map(table))
-            .map_err(|error| group_error(0, error))?;
+            .map_err(|error| backup_error(0, error))?;
         totals.config = cluster_tables
             .read(|table| cluster_config(table))
-            .map_err(|error| group_error(0, error))?;
+            .map_err(|error| backup_error(0, error))?;
         let Some(shards) = shards else {
             return Ok(totals);
         };
@@ -250,16 +251,17 @@ impl StagedReplica {
         for (group, tables) in (0..).zip(&self.groups) {
             tables
                 .checkpoint()
-                .map_err(|error| group_error(group, error))?;
+                .map_err(|error| backup_error(group, error))?;
             if self.pending_splits.contains_key(&group) {
                 continue;
             }
             let last_applied = tables
                 .read(|table| last_applied_id(table))
-                .map_err(|error| group_error(group, error))?;
-            let empty_error =
+                .map_err(|error| backup_error(group, error))?;
+            let no_applied_entry_error =
                 || TableError::Corrupt("the restored tables have no applied log entry".into());
-            let applied_log_id = last_applied.ok_or_else(|| group_error(group, empty_error()))?;
+            let applied_log_id =
+                last_applied.ok_or_else(|| backup_error(group, no_applied_entry_error()))?;
             self.database.put_last_purged(group, &applied_log_id)?;
             self.database.put_vote(
                 group,

@@ -1,9 +1,9 @@
 //! Reads the only surviving replica after the others are permanently lost.
 //!
-//! The survivor's log may end with entries that it does not know to be committed. Some of them may
-//! have been committed and acknowledged, so all are applied. Entries that only the other replicas
-//! had are lost. Opening the survivor makes only the changes to its directory that a normal start
-//! would make.
+//! The survivor's log may end with entries that it does not know to be committed. Some of those
+//! entries may have been committed and acknowledged, so all of them are applied. Entries that only
+//! the other replicas had are lost. Opening the survivor modifies its directory no more than a
+//! normal start would.
 
 use super::RestoreError;
 use crate::raft::{Tables, last_applied_id, members, tables_dir};
@@ -94,7 +94,7 @@ impl Survivor {
                         last_log_id,
                     },
                 )),
-                // The replica had not yet received this group from the others.
+                // The survivor had not yet received this group's state from the other replicas.
                 None if group <= identity.index_groups => {
                     return Err(RestoreError::SurvivorLagging(MetaGroupId(group)));
                 }
@@ -220,8 +220,8 @@ impl Survivor {
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
             })
         };
-        // Start from tables that have not passed the split point on disk: either the copy of the
-        // parent that the split made, or the parent's own tables.
+        // Start from stored tables that have applied nothing after the split's log entry. These are
+        // either the copy of the parent that was made for the split, or the parent's own tables.
         let split_copy = self.open_split_copy(child).map_err(to_error)?;
         for source_tables in split_copy
             .iter()

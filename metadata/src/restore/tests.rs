@@ -33,21 +33,22 @@ const KEY_COUNT: u8 = 60;
 enum SplitProgress {
     /// The survivor has not received the split.
     NotReceived,
-    /// The split is in its log, but not in its tables.
+    /// The split is in the survivor's log, but is not applied to its tables.
     InLog,
-    /// The split is applied to its tables, and a copy of the tables from before the split exists.
+    /// The split is applied to the survivor's tables, and a copy of the tables from before the
+    /// split exists.
     AppliedWithCopy,
-    /// The split is applied to its tables, and there is no copy from before the split.
+    /// The split is applied to the survivor's tables, and there is no copy from before the split.
     Applied,
 }
 
 async fn connect(address: SocketAddr) -> Metadata {
     let config = MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![address]);
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         match Metadata::connect(config.clone()).await {
             Ok(metadata) if !metadata.index_groups().is_empty() => return metadata,
-            result => assert!(started.elapsed() < TIMEOUT, "{:?}", result.err()),
+            result => assert!(started_at.elapsed() < TIMEOUT, "{:?}", result.err()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -60,13 +61,13 @@ fn key(number: u8) -> ObjectKey {
 /// Stores an empty object under each key, with the key's number as its ETag.
 async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
     let lease = metadata.acquire_lease("test").await.unwrap();
-    for key_number in 0..KEY_COUNT {
+    for object_number in 0..KEY_COUNT {
         let ticket = lease.allocate_command();
         let manifest = Manifest {
             version: ticket.id(),
             size: 0,
             etag: ETag {
-                md5: [key_number; 16],
+                md5: [object_number; 16],
                 parts: None,
             },
             modified_ms: 1,
@@ -74,7 +75,7 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
             headers: Headers::default(),
             body: Body::Extents(Vec::new()),
         };
-        let (key, precondition) = (key(key_number), Precondition::None);
+        let (key, precondition) = (key(object_number), Precondition::None);
         let group = metadata.group_of(bucket.id, &key);
         let stripes = Vec::new();
         let command = IndexCommand::PutObject {
@@ -95,8 +96,8 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
 }
 
 async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
-    for key_number in 0..KEY_COUNT {
-        let key = key(key_number);
+    for object_number in 0..KEY_COUNT {
+        let key = key(object_number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
         let response = metadata
             .query(
@@ -110,9 +111,9 @@ async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
             .await
             .unwrap();
         let IndexResponse::Object(Some(object)) = response.response else {
-            panic!("key {key_number} is missing from {group}")
+            panic!("key {object_number} is missing from {group}")
         };
-        assert_eq!(object.manifest.etag.md5, [key_number; 16]);
+        assert_eq!(object.manifest.etag.md5, [object_number; 16]);
     }
 }
 
@@ -218,9 +219,11 @@ fn restore_from_survivor(
         other_replicas: &BTreeMap::new(),
         used_ids: &UsedIds::default(),
         shards: Some(&mut std::iter::empty()),
-        on_mismatch: &mut |_| panic!("there are no stripes"),
+        on_mismatch: &mut |_| {
+            panic!("a stripe mismatch was reported, although the test writes no stripes")
+        },
     };
-    restore(&locations, input)?.0.install()
+    stage_restore(&locations, input)?.0.install()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -244,7 +247,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         };
         let Ok(ClusterSuccess::Bucket(bucket)) = metadata.cluster_command(command).await.unwrap()
         else {
-            panic!("no bucket")
+            panic!("failed to create the bucket")
         };
         metadata.refresh_config().await.unwrap();
         write_objects(&metadata, &bucket).await;
@@ -279,14 +282,14 @@ async fn unstarted_split_group_is_restored_from_survivor() {
 
         let server = start(1, &peers, &new_dir).await;
         let metadata = connect(address).await;
-        let started = Instant::now();
+        let started_at = Instant::now();
         // Wait until the split has completed.
         while let ClusterResponse::Splits(splits) =
             metadata.cluster_query(ClusterQuery::Splits).await.unwrap()
             && let Some(split) = splits.current
         {
             assert_ne!(split.phase, SplitPhase::Copying, "{progress:?}");
-            assert!(started.elapsed() < TIMEOUT, "{progress:?}: {split:?}");
+            assert!(started_at.elapsed() < TIMEOUT, "{progress:?}: {split:?}");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         metadata.refresh_config().await.unwrap();
@@ -338,10 +341,10 @@ fn install_fails_if_staging_directory_is_missing() {
     };
     let make_staged_restore = || StagedRestore {
         locations: BTreeMap::from([(1, location.clone())]),
-        marker: "all are whole".to_owned(),
+        marker: "test marker".to_owned(),
     };
     fs::create_dir(staging_dir(&dir)).unwrap();
-    write_marker(&staging_dir(&dir), "all are whole").unwrap();
+    write_marker(&staging_dir(&dir), "test marker").unwrap();
     // Simulate a disk being mounted there, which hides the staging directory from the restore.
     fs::rename(staging_dir(&dir), &hidden_dir).unwrap();
     assert!(make_staged_restore().occupied_dirs().is_err());

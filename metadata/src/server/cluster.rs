@@ -2,7 +2,7 @@
 //! the latest heartbeats.
 //!
 //! Only reads through [`Cluster::evaluate_query`] are linearizable, since they follow a `ReadIndex`
-//! round. Everything else reflects what this replica has applied so far, and is only a hint.
+//! round. All other reads return what this replica has applied so far, which may be stale.
 
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
@@ -47,12 +47,12 @@ pub(super) struct ClusterView {
     pub(super) locations: Option<Locations>,
 }
 
-/// The versions that watchers are notified of.
+/// The versions whose changes are reported to subscribers (see `subscribe_versions`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct WatchedVersions {
     pub(super) epoch: Epoch,
     pub(super) config: ConfigVersion,
-    /// Every other metadata group has committed all fences up to this one.
+    /// The highest fence number that all metadata groups other than group 0 have committed.
     pub(super) last_completed_fence: u64,
     /// Number of the last requested scrub.
     pub(super) last_scrub_request: u64,
@@ -62,8 +62,8 @@ pub(super) struct WatchedVersions {
 #[derive(Clone)]
 pub(super) struct LastHeartbeat {
     pub(super) received_at: Instant,
-    /// When the node last reported that it is serving. `None` if it has been opening its disks ever
-    /// since this replica became leader.
+    /// When the node last reported that it is serving. `None` if every heartbeat since this replica
+    /// became leader said that the node was still opening its disks.
     pub(super) last_serving_at: Option<Instant>,
     pub(super) poisoned_disks: Vec<DiskId>,
     pub(super) repair: RepairProgress,
@@ -72,27 +72,29 @@ pub(super) struct LastHeartbeat {
     pub(super) disks: Vec<DiskStatus>,
     pub(super) offline_disks: Vec<OfflineDisk>,
     pub(super) metrics: Vec<DiskMetrics>,
-    /// The node's clock in milliseconds since the Unix epoch, and when it was reported.
+    /// The node's clock in milliseconds since the Unix epoch, and the local time at which that
+    /// reading arrived.
     pub(super) clock: Option<(u64, Instant)>,
 }
 
 pub(super) struct Cluster {
     machine: StateMachine,
     view: Mutex<Option<Arc<ClusterView>>>,
-    /// Lock order: `history` before `cached_view`.
+    /// Lock order: `history` before `view`.
     history: Mutex<History>,
     versions: watch::Sender<WatchedVersions>,
     /// Each node's latest heartbeat. Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
-    /// When each lease's holder last sent a heartbeat or, if it has sent none, when this leader
-    /// first saw the lease. Leader only.
+    /// When each lease's holder last sent a heartbeat. Until the first heartbeat, this is the time
+    /// when this leader first saw the lease. Maintained only on the leader.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
     /// Each gateway's last report of its handles, with the time of its arrival.
     handle_reports: Mutex<BTreeMap<String, (Instant, HandleUsage)>>,
-    /// Cluster-wide repair throughput. Leader only.
+    /// Cluster-wide repair throughput. Maintained only on the leader.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
-    /// Only reported; the failure detector applies it.
+    /// How long a node may be silent before it is marked out. This copy is only used for status
+    /// reports; the failure detector enforces the timeout.
     out_after: Option<Duration>,
     pub(super) feature_levels: FeatureLevels,
     /// Signalled on the leader by [`ClusterQuery::RefreshTime`].
@@ -132,7 +134,7 @@ impl Cluster {
         applied_index: u64,
         query: ClusterQuery,
     ) -> Result<ClusterResponse, TableError> {
-        let view = self.decode(table, applied_index)?;
+        let view = self.view_at(table, applied_index)?;
         Ok(match query {
             ClusterQuery::ConfigSince { known_version }
             | ClusterQuery::ConfigChangesSince { known_version }
@@ -307,13 +309,14 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the state that this replica has applied. Blocks only for decoding.
+    /// Returns the state that this replica has applied. Blocks while the state is decoded, but does
+    /// not contact other replicas.
     pub(super) fn local_view(&self) -> Result<Arc<ClusterView>, TableError> {
         self.machine
-            .read(|table, applied_index| self.decode(table, applied_index))
+            .read(|table, applied_index| self.view_at(table, applied_index))
     }
 
-    fn decode(
+    fn view_at(
         &self,
         table: &dyn Table,
         applied_index: u64,
@@ -327,16 +330,18 @@ impl Cluster {
         }
         let overview: ClusterOverview = cluster_overview(table)?;
         let changed_parts = match &previous_view {
-            Some(previous) => ChangedParts::between(&previous.overview, &overview, table)?,
+            Some(previous_state) => {
+                ChangedParts::between(&previous_state.overview, &overview, table)?
+            }
             None => ChangedParts::ALL,
         };
         let map = match previous_view.as_ref().filter(|_| !changed_parts.map) {
-            Some(previous) => Arc::clone(&previous.map),
+            Some(previous_state) => Arc::clone(&previous_state.map),
             None => cluster_map(table)?,
         };
         let config = match &previous_view {
-            Some(previous) if !changed_parts.config => Arc::clone(&previous.config),
-            Some(previous) => update_cluster_config(table, &previous.config)?,
+            Some(previous_state) if !changed_parts.config => Arc::clone(&previous_state.config),
+            Some(previous_state) => update_cluster_config(table, &previous_state.config)?,
             None => cluster_config(table)?,
         };
         let (rate_limits, splits, locations) =
@@ -356,12 +361,12 @@ impl Cluster {
         let cached_view: Option<Arc<ClusterView>> = self.view.lock().clone();
         if cached_view
             .as_ref()
-            .is_none_or(|cached| cached.applied < applied_index)
+            .is_none_or(|newest_cached| newest_cached.applied < applied_index)
         {
-            if let Some(cached) = cached_view {
-                history.add_map(&cached.map, &view.map);
+            if let Some(newest_cached) = cached_view {
+                history.add_map(&newest_cached.map, &view.map);
                 if view.overview.level < CONFIG_ENTRIES_LEVEL {
-                    history.add_config(&cached.config, &view.config);
+                    history.add_config(&newest_cached.config, &view.config);
                 }
             }
             *self.view.lock() = Some(Arc::clone(&view));
@@ -376,7 +381,7 @@ impl Cluster {
 
     /// Notifies the watchers whenever an applied entry changes one of the [`WatchedVersions`].
     pub(super) async fn publish_applied_versions(self: Arc<Self>) {
-        let mut applied_index = self.machine.subscribe_applied();
+        let mut applied_index_rx = self.machine.subscribe_applied();
         loop {
             let cluster = Arc::clone(&self);
             let view_result = match tokio::task::spawn_blocking(move || cluster.local_view()).await
@@ -401,7 +406,7 @@ impl Cluster {
                     std::mem::replace(current_versions, versions) != versions
                 });
             }
-            if applied_index.changed().await.is_err() {
+            if applied_index_rx.changed().await.is_err() {
                 return;
             }
         }

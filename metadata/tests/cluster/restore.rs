@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use std::time::Instant;
 use tenfour_metadata::restore::{
-    ReplicaLocation, RestoreError, RestoreInput, RestoreSource, Survivor, find_interrupted, restore,
+    ReplicaLocation, RestoreError, RestoreInput, RestoreSource, Survivor, find_interrupted,
+    stage_restore,
 };
 use tenfour_metadata_client::api::cluster::{BucketChange, ClusterSuccess, ObjectLock};
 use tenfour_metadata_client::api::index::{DeleteConditions, IndexDone, IndexResponse, NewVersion};
@@ -236,7 +237,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                 shards: Some(&mut std::iter::empty()),
                 on_mismatch: &mut |_| panic!("unexpected stripe mismatch: the test has no stripes"),
             };
-            let (staged_restore, comparison) = restore(&locations, restore_input)?;
+            let (staged_restore, comparison) = stage_restore(&locations, restore_input)?;
             staged_restore.install().map(|()| comparison)
         })
     };
@@ -464,7 +465,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
                     panic!("unexpected stripe mismatch: the restore was given no shards to compare")
                 },
             };
-            restore(&locations, restore_input)
+            stage_restore(&locations, restore_input)
                 .and_then(|(staged_restore, _)| staged_restore.install())
         });
         restore_task.await.unwrap().unwrap();
@@ -567,7 +568,7 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
                 panic!("unexpected stripe mismatch: the restore was given no shards to compare")
             },
         };
-        let (staged_restore, _) = restore(&locations, restore_input)?;
+        let (staged_restore, _) = stage_restore(&locations, restore_input)?;
         drop(survivor);
         assert!(staged_restore.is_from_replica());
         assert_eq!(staged_restore.occupied_dirs()?, [&survivor_dir]);

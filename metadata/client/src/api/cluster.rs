@@ -55,7 +55,7 @@ pub enum ClusterCommand {
         cluster: ClusterId,
         /// Number of metadata groups besides group 0; at least 1.
         index_groups: u16,
-        /// The first user.
+        /// The root user to create, if any.
         root: Option<User>,
     },
     /// Registers a node and its disks. A node sends this at every startup.
@@ -71,14 +71,14 @@ pub enum ClusterCommand {
         /// Disks and their weights (capacity in GiB, at least 1).
         disks: Vec<(DiskId, u32)>,
     },
-    /// Records the failure detector's decision.
+    /// Sets a node's state, usually as decided by the failure detector.
     SetNodeState { node: NodeId, state: NodeState },
     /// Takes a disk out of service permanently, after a failed flush or the loss of its directory.
     PoisonDisk { disk: DiskId },
     /// Creates the placement groups over the registered disks. Rejected if the groups already
     /// exist.
     BuildGroups {
-        /// `None` selects the default for the size of the map.
+        /// Number of placement groups. `None` selects a default based on the size of the cluster.
         count: Option<u32>,
     },
     CreateBucket {
@@ -106,7 +106,7 @@ pub enum ClusterCommand {
     /// Creates or updates the user with this access key. A new access key has at most
     /// `ACCESS_KEY_BYTES_MAX` bytes.
     PutUser { user: User },
-    /// Removes a user. Its buckets remain, to be reassigned.
+    /// Removes a user. The user's buckets are not deleted, and can be given to another owner.
     RemoveUser { access_key: String },
     /// Grants a lease to a gateway, and ends that gateway's earlier leases. When a gateway restarts
     /// after a crash, the stripes that its old lease protected can therefore be deleted.
@@ -123,16 +123,17 @@ pub enum ClusterCommand {
     FenceDone { group: MetaGroupId, number: u64 },
     /// Allocates the id for a disk that replaces a lost disk on the same node. The reply is
     /// [`ClusterSuccess::Disk`]; repeating the command returns the same id until the new disk is
-    /// registered. That registration also poisons the lost disk, in the same epoch, so that the
-    /// lost disk's slots move only once.
+    /// registered. Registering the new disk also poisons the lost disk, in the same epoch, so that
+    /// the lost disk's slots move only once.
     ReplaceDisk {
         node: NodeId,
-        /// The lost disk, or a disk that the lost disk had itself replaced.
+        /// The id of the lost disk. The id of one of its predecessors (a disk that it replaced
+        /// earlier) is accepted too.
         disk: DiskId,
     },
     /// Records that repair has found every shard of these slots on `disk`, so the slots' previous
-    /// disks are no longer needed. Repair must have used a map whose fence every metadata group had
-    /// already committed. Slots that have moved since that map's epoch are skipped.
+    /// disks are no longer needed. Repair must have used a cluster map that every metadata group
+    /// had already committed as a fence. Slots that have moved since that map's epoch are skipped.
     SlotsRepaired {
         disk: DiskId,
         /// Epoch of the map that repair used.
@@ -153,7 +154,7 @@ pub enum ClusterCommand {
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::Backup`].
     StartBackup {
-        /// The last allocated number that the caller knows:
+        /// The last allocated backup number that the caller has seen, from
         /// [`Backups::last_started`](super::Backups::last_started).
         last_known_number: u64,
     },
@@ -183,7 +184,7 @@ pub enum ClusterCommand {
     /// the reply therefore finds every shard that the node will ever hold. Rejected while any slot
     /// needs the node. Undone by `AdmitNodes`.
     CloseNode { node: NodeId },
-    /// Sets the rate of slot moves that are not caused by data loss.
+    /// Limits the rate of rebalancing, that is, of slot moves that are not caused by data loss.
     SetRebalanceRate { rate: RebalanceRate },
     /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
@@ -213,10 +214,10 @@ pub enum ClusterCommand {
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
-        /// Revision of the current distribution, as reported by the groups. The new shares are
-        /// based on it.
+        /// Revision of the current distribution, as reported by the groups. The new shares were
+        /// computed from that distribution.
         revision: u64,
-        /// A group that is not listed has no limit.
+        /// Each metadata group's share. A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
     /// Starts splitting a metadata group. Its replicas first copy the group's state; half of the
@@ -225,23 +226,24 @@ pub enum ClusterCommand {
     /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
     /// (internal: sent by the replica).
     GroupCopied {
-        /// The new group.
+        /// The child group that the split creates.
         group: MetaGroupId,
         replica: u64,
         has_copy: bool,
     },
-    /// Hands half of the keys to the new group (internal: sent by the leader). Does nothing unless
-    /// every replica in `voters` has an up-to-date copy of the group being split.
+    /// Transfers half of the parent group's keys to the child group (internal: sent by the leader).
+    /// Does nothing unless every replica in `voters` has an up-to-date copy of the group being
+    /// split.
     DivideGroup {
-        /// The new group.
+        /// The child group that the split creates.
         group: MetaGroupId,
         /// The voters of the group being split.
         voters: BTreeSet<u64>,
     },
-    /// Records that each of the two groups has deleted the rows that now belong to the other
-    /// (internal: sent by the leader).
+    /// Finishes a split: records that the parent and the child have each deleted the rows that now
+    /// belong to the other (internal: sent by the leader).
     SplitDone {
-        /// The new group.
+        /// The child group that the split creates.
         group: MetaGroupId,
     },
     /// Cancels the current split, if the keys have not been divided yet.
@@ -278,7 +280,8 @@ pub enum ClusterCommand {
     /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
     /// After this command, group 0 tracks which replicas host which group.
     SpreadGroups { is_enabled: bool },
-    /// Sets the number of node losses that stripes are shortened to survive.
+    /// Sets the number of node losses that stripes must survive. Small clusters achieve this by
+    /// using stripes with fewer data shards.
     SetNodeLosses { node_losses: u8 },
 }
 
@@ -304,8 +307,8 @@ pub enum ClusterSuccess {
     StateMark(StateMark),
     /// The number allocated to a backup.
     Backup(u64),
-    /// The number of the scrub request, which is complete when every node's
-    /// [`ScrubProgress::completed_request`] has reached it.
+    /// The number of the scrub request. The scrub is complete when every node's
+    /// [`ScrubProgress::completed_request`] has reached this number.
     Scrub(u64),
     /// The group that a split will create.
     Group(MetaGroupId),
@@ -318,8 +321,8 @@ pub enum ClusterSuccess {
 pub struct StateMark {
     /// A random id.
     pub mark: u128,
-    /// Set by an operator to make this state authoritative for all shards, including those written
-    /// under another mark.
+    /// Set by an operator to declare that this metadata describes all shards, including those
+    /// written under another mark. Nodes may then delete any shard that it does not reference.
     pub adopts_all: bool,
 }
 
@@ -328,7 +331,7 @@ pub struct Bucket {
     /// Unique id. A bucket that is recreated under the same name gets a new id.
     pub id: BucketId,
     pub name: BucketName,
-    /// The access key of its owner.
+    /// The access key of the bucket's owner.
     pub owner: String,
     /// Milliseconds since the Unix epoch.
     pub created_ms: u64,
@@ -353,7 +356,7 @@ pub struct User {
     pub display_name: String,
     /// Requests of a disabled user are rejected.
     pub enabled: bool,
-    /// Root may do everything in every bucket.
+    /// Whether this is a root user, who may do everything in every bucket.
     pub root: bool,
 }
 
@@ -470,7 +473,8 @@ pub enum ClusterResponse {
     MapChanges(Vec<Arc<MapDelta>>),
     DiskStatuses(Vec<DiskStatus>),
     /// For `ConfigChangesSince`: the deltas from the caller's encoded config to the newest.
-    /// `ConfigUpToDate` is returned instead if there are none, and `Config` if there are too many.
+    /// If there are no deltas, `ConfigUpToDate` is returned instead; if there are too many,
+    /// `Config` is.
     ConfigChanges(Vec<Arc<Delta>>),
     BackupSeries(BackupSeries),
     /// `None` if every replica hosts every group.
@@ -491,7 +495,7 @@ pub enum ClusterResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RebalanceRate {
     /// Maximum number of slots moving at once. With 0, no new moves start. With `None`, the limit
-    /// depends on the size of the placement table.
+    /// depends on the number of placement groups.
     pub slots: Option<u32>,
     /// Read rate limit per node. 0 means unlimited; `None` uses the node's configuration.
     pub bytes_per_second: Option<u64>,
@@ -502,7 +506,8 @@ pub struct RebalanceRate {
 pub struct Rebalancing {
     /// The operator's limits.
     pub limits: RebalanceRate,
-    /// Rate at which data has reached its new disks over the last minute, if known.
+    /// Average rate at which moved data was written to its new disks over the last minute, if
+    /// known.
     pub bytes_per_second: Option<u64>,
 }
 
@@ -527,8 +532,8 @@ pub struct ClusterStatus {
     pub gc: BTreeMap<NodeId, GcProgress>,
     /// Each node's last reported scrub progress.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
-    /// Time since the leader last heard from each lease's holder, or since the leader was elected
-    /// if it has not heard from the holder yet.
+    /// Time since each lease holder's last heartbeat. For a holder that has sent none to this
+    /// leader, the time since the leader was elected.
     pub holders_silent_ms: BTreeMap<LeaseId, u64>,
     /// Each node's last reported disk status.
     pub disks: BTreeMap<NodeId, Vec<DiskStatus>>,
@@ -536,8 +541,8 @@ pub struct ClusterStatus {
     pub offline_disks: BTreeMap<NodeId, Vec<OfflineDisk>>,
     /// Each node's last reported disk latencies.
     pub disk_metrics: BTreeMap<NodeId, Vec<DiskMetrics>>,
-    /// The silence after which the leader takes a node out; 0 means never. `None` from leaders of
-    /// earlier releases.
+    /// How long a node may send no heartbeats before the leader marks it out; 0 means never. `None`
+    /// if the leader runs an older release.
     pub node_out_after_ms: Option<u64>,
     /// The open handles of each gateway that has any, by gateway name.
     pub handles: BTreeMap<String, HandleUsage>,

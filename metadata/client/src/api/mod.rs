@@ -1,9 +1,9 @@
 //! The metadata service's API: commands that change its state, queries that read it, and their
 //! responses.
 //!
-//! These are plain data types. Group 0 holds the map, buckets, users and leases ([`cluster`]);
-//! metadata groups 1..n hold the objects, uploads and stripe table of the keys whose slots map to
-//! them ([`index`]).
+//! These are plain data types. Group 0 holds the cluster map, buckets, users and leases
+//! ([`cluster`]). Object keys are partitioned among metadata groups 1..n, each of which holds the
+//! objects, uploads and stripe rows of its keys ([`index`]).
 
 pub mod backup;
 pub mod cluster;
@@ -41,7 +41,7 @@ pub struct Envelope<C> {
     pub id: CommandId,
     /// The config version under which the sender authorized the command. A metadata group that has
     /// committed a later config version rejects the command with [`IndexRejection::StaleConfig`],
-    /// and the sender then authorizes it again.
+    /// and the sender then authorizes the request again.
     pub config: ConfigVersion,
     pub command: C,
 }

@@ -16,7 +16,7 @@ pub struct StoredShard {
 /// Ids found in use on the disks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
-    /// The highest lease that any stripe was written under.
+    /// The highest lease id in any stripe id on the disks.
     pub lease: LeaseId,
     /// The highest backup number, including incomplete backups.
     pub backup: u64,

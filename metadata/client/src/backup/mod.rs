@@ -1,11 +1,12 @@
 //! Metadata backups: their stripe ids, catalogue and encryption.
 //!
 //! A backup is one snapshot of every Raft group, split into chunks that are stored as regular
-//! stripes of one shape. It must be discoverable without any metadata, so no table references its stripes.
-//! Instead, their ids use a reserved metadata group ([`MetaGroupId::BACKUPS`]), the backup number
-//! as the lease, and the chunk number as the counter. Chunk 0 is the catalogue; it is written last,
-//! and a backup without one is incomplete. A [`Backup`] is either full, or an increment that is
-//! restored on top of others ([`Chains`]). See `docs/adr/0009-metadata-backup.md` for the reasons.
+//! stripes of one shape. A backup must be discoverable without any metadata, so no table references
+//! its stripes. Instead, their ids use a reserved metadata group ([`MetaGroupId::BACKUPS`]), the
+//! backup number as the lease, and the chunk number as the counter. Chunk 0 is the catalogue. It is
+//! written last, so a backup without a catalogue is incomplete. A [`Backup`] is either full, or an
+//! increment that is restored on top of others ([`Chains`]). See `docs/adr/0009-metadata-backup.md`
+//! for the reasons.
 //!
 //! This module does no I/O: gateways write the stripes, and the restore reads them from the disks.
 
@@ -21,12 +22,13 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{ClusterId, LeaseId, MetaGroupId, Shape, StripeId, Wire};
 
-/// The bits of a chunk's counter from this one on hold the number of omitted shards (*stored*),
-/// since no row records the shape.
-const OMITTED_SHIFT: u32 = 56;
+/// Backup stripes have no stripe row, so their shape is encoded in the stripe id: the counter's
+/// bits from this position up hold the number of omitted data shards. This is part of the on-disk
+/// format.
+const OMITTED_SHARDS_SHIFT: u32 = 56;
 
-/// Returns the stripe id of a backup's chunk in a full stripe, which is the lowest that the chunk
-/// can have. Chunk 0 is the catalogue.
+/// Returns the stripe id that a backup's chunk has if it is stored as a full 10+4 stripe. Any other
+/// shape gives the chunk a higher id (see [`with_shape`]). Chunk 0 is the catalogue.
 pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
     StripeId {
         meta_group: MetaGroupId::BACKUPS,
@@ -35,18 +37,18 @@ pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
     }
 }
 
-/// Returns the id under which a chunk is sealed and stored in a stripe of this shape.
+/// Encodes `shape` in a chunk's stripe id. The chunk is encrypted and stored under the returned id.
 pub fn with_shape(chunk: StripeId, shape: Shape) -> StripeId {
     let omitted_shards = (DATA_SHARDS - shape.data_shards()) as u64;
     StripeId {
-        counter: chunk.counter | omitted_shards << OMITTED_SHIFT,
+        counter: chunk.counter | omitted_shards << OMITTED_SHARDS_SHIFT,
         ..chunk
     }
 }
 
 /// Returns the shape of a stored chunk, or `None` if its id is invalid.
 pub fn chunk_shape(stripe: StripeId) -> Option<Shape> {
-    Shape::new(DATA_SHARDS.checked_sub((stripe.counter >> OMITTED_SHIFT) as usize)?)
+    Shape::new(DATA_SHARDS.checked_sub((stripe.counter >> OMITTED_SHARDS_SHIFT) as usize)?)
 }
 
 /// The content of chunk 0: the backup's catalogue and, for an incremental backup, the base that it
@@ -113,7 +115,8 @@ pub struct Catalogue {
     pub cluster: ClusterId,
     /// Later backups have higher numbers.
     pub number: u64,
-    /// Snapshot time by the gateway's clock, in milliseconds since the Unix epoch. Informational.
+    /// Snapshot time by the gateway's clock, in milliseconds since the Unix epoch. Informational
+    /// only.
     pub created_ms: u64,
     /// Group 0, then the other metadata groups, in order.
     pub snapshots: Vec<GroupSnapshot>,

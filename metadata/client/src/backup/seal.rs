@@ -28,7 +28,8 @@ const KEY_CONTEXT: &str = "tenfour 2026 metadata backup v1";
 
 const CHUNK_BYTES_MAX: usize = chunk_bytes_max(Shape::FULL);
 
-/// Returns the maximum plaintext size of a chunk; once sealed, it fills a stripe of this shape.
+/// Returns the plaintext size of the largest chunk that, once encrypted, fits in a stripe of this
+/// shape.
 pub const fn chunk_bytes_max(shape: Shape) -> usize {
     shape.data_bytes_max() - HEADER_BYTES - TAG_BYTES
 }
@@ -94,7 +95,7 @@ pub fn open(
     stripe: StripeId,
     stored_chunk: &[u8],
 ) -> Result<Vec<u8>, SealError> {
-    let (header, rest) = stored_chunk
+    let (header, after_header) = stored_chunk
         .split_at_checked(HEADER_BYTES)
         .ok_or(SealError::UnknownFormat)?;
     let is_known_format =
@@ -104,13 +105,13 @@ pub fn open(
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_le_bytes);
     let salt: Option<[u8; SALT_BYTES]> = header.get(16..).and_then(|salt| salt.try_into().ok());
-    let (Some(length), Some(salt), true) = (sealed_len, salt, is_known_format) else {
+    let (Some(ciphertext_len), Some(salt), true) = (sealed_len, salt, is_known_format) else {
         return Err(SealError::UnknownFormat);
     };
-    let sealed_bytes = rest
-        .get(..length as usize)
+    let ciphertext_and_tag = after_header
+        .get(..ciphertext_len as usize)
         .ok_or(SealError::AuthenticationFailed)?;
-    let (content, tag) = sealed_bytes
+    let (content, tag) = ciphertext_and_tag
         .split_last_chunk::<TAG_BYTES>()
         .ok_or(SealError::AuthenticationFailed)?;
     let mut content = content.to_vec();
@@ -169,16 +170,16 @@ mod tests {
     proptest! {
         #[test]
         fn sealed_chunk_opens_only_if_unmodified(content in proptest::collection::vec(any::<u8>(), 0..300), corrupt_offset: usize, bit in 0..8u32, padding in 0..99usize) {
-            let mut stored = Sealer::new(&key(1), CLUSTER).seal(stripe(7), &content).unwrap();
-            let sealed_len = stored.len();
-            stored.resize(sealed_len + padding, 0);
-            prop_assert_eq!(open(&key(1), CLUSTER, stripe(7), &stored), Ok(content));
-            prop_assert_eq!(open(&key(2), CLUSTER, stripe(7), &stored), Err(SealError::AuthenticationFailed));
-            prop_assert_eq!(open(&key(1), CLUSTER, stripe(8), &stored), Err(SealError::AuthenticationFailed));
-            prop_assert_eq!(open(&key(1), ClusterId([5; 16]), stripe(7), &stored), Err(SealError::AuthenticationFailed));
-            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored[..sealed_len - 1]).is_err());
-            stored[corrupt_offset % sealed_len] ^= 1 << bit;
-            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored).is_err());
+            let mut stored_bytes = Sealer::new(&key(1), CLUSTER).seal(stripe(7), &content).unwrap();
+            let sealed_len = stored_bytes.len();
+            stored_bytes.resize(sealed_len + padding, 0);
+            prop_assert_eq!(open(&key(1), CLUSTER, stripe(7), &stored_bytes), Ok(content));
+            prop_assert_eq!(open(&key(2), CLUSTER, stripe(7), &stored_bytes), Err(SealError::AuthenticationFailed));
+            prop_assert_eq!(open(&key(1), CLUSTER, stripe(8), &stored_bytes), Err(SealError::AuthenticationFailed));
+            prop_assert_eq!(open(&key(1), ClusterId([5; 16]), stripe(7), &stored_bytes), Err(SealError::AuthenticationFailed));
+            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored_bytes[..sealed_len - 1]).is_err());
+            stored_bytes[corrupt_offset % sealed_len] ^= 1 << bit;
+            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored_bytes).is_err());
         }
 
         #[test]
@@ -198,12 +199,12 @@ mod tests {
                 .seal(stripe(1), &[0; 64])
                 .unwrap()
         };
-        let (first, second) = (seal_chunk(), seal_chunk());
+        let (first_ciphertext, second_ciphertext) = (seal_chunk(), seal_chunk());
         assert!(
-            first[HEADER_BYTES..]
+            first_ciphertext[HEADER_BYTES..]
                 .chunks(8)
-                .zip(second[HEADER_BYTES..].chunks(8))
-                .all(|(first, second)| first != second)
+                .zip(second_ciphertext[HEADER_BYTES..].chunks(8))
+                .all(|(first_ciphertext, second_ciphertext)| first_ciphertext != second_ciphertext)
         );
     }
 

@@ -85,7 +85,7 @@ impl Metadata {
         if config.version == ConfigVersion::default() {
             return Ok(None);
         }
-        // Each batch covers at least one version.
+        // Each batch covers at least one version, so this many batches cover the whole change log.
         for _ in 0..CONFIG_LOG_VERSIONS {
             let query = ClusterQuery::ConfigUpdates {
                 known_version: config.version,
@@ -105,14 +105,14 @@ impl Metadata {
     /// Loads the whole config page by page. Pages are read at different versions, so the changes
     /// since the first page are replayed to make the result consistent.
     async fn load_config_pages(&self) -> Result<Config, MetadataError> {
-        let (mut config, mut cursor, mut first_version) = (Config::default(), None, None);
+        let (mut config, mut cursor, mut initial_version) = (Config::default(), None, None);
         loop {
             let page = self
                 .fetch_config_batch(ClusterQuery::ConfigPage { after: cursor })
                 .await?
                 .ok_or_else(invalid_response)?;
             let (first_page_version, is_last) =
-                (*first_version.get_or_insert(page.version), page.is_last);
+                (*initial_version.get_or_insert(page.version), page.is_last);
             cursor = page.entries.last().map(ConfigEntry::key);
             config = config.apply_batch(page);
             if is_last && config.version == first_page_version {
@@ -175,7 +175,8 @@ impl Metadata {
     }
 }
 
-/// Returns `None` if the deltas do not apply to this config.
+/// Applies binary deltas to the config's encoding. Returns `None` if they were computed against a
+/// different config.
 fn apply_deltas(config: &Config, deltas: &[Arc<Delta>]) -> Option<Config> {
     let mut encoded_config: Vec<u8> = postcard::to_stdvec(config).ok()?;
     for delta in deltas {

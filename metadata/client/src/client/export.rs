@@ -3,14 +3,15 @@
 //!
 //! **Why the snapshot is consistent.** The groups are linked only by fences: numbered changes in
 //! group 0 (the cluster configuration group), which every other metadata group commits in order.
-//! Groups 1..n are frozen first, then group 0. A group's last fence number never exceeds group 0's,
-//! and both only increase. So if the two numbers are equal, no fence was created or committed
-//! between the two freezes, and the states match. If the numbers differ for any group (because a
-//! process joined or left, or a bucket changed), all groups are frozen again.
+//! Groups 1..n are frozen first, then group 0. The last fence number that a group has committed
+//! never exceeds the last one that group 0 has issued, and both numbers only increase. So if the
+//! two numbers are equal, no fence was created or committed between the two freezes, and the states
+//! match. If the numbers differ for any group (because a process joined or left, or a bucket
+//! changed), all groups are frozen again.
 //!
-//! Groups 1..n need not be frozen at the same time. They share no keys, and if two of them share a
-//! stripe after a split, each has its own row for it. An object written between two freezes is
-//! therefore either completely in the snapshot or absent.
+//! Groups 1..n need not be frozen at the same time. They share no keys. If two groups share a
+//! stripe after a split, each has its own row for that stripe. An object written between two
+//! freezes is therefore either completely in the snapshot or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response};
@@ -67,7 +68,7 @@ impl Metadata {
     }
 
     /// Lets the replicas discard their change logs before these positions. Best effort: a replica
-    /// that misses the request just keeps its log for longer.
+    /// that misses the request just keeps its change log for longer.
     pub async fn trim_change_logs(&self, positions: &LogPositions) {
         for connection in self
             .open_dedicated_connections()
@@ -93,7 +94,7 @@ impl Metadata {
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
         self.refresh_config().await?;
         loop {
-            let failure_reason = match self.try_export_all(base_positions).await {
+            let failure_reason = match self.try_freeze_all_groups(base_positions).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(exports))
                     if exports.iter().all(|export| {
@@ -143,7 +144,7 @@ impl Metadata {
         .await
     }
 
-    async fn try_export_all(
+    async fn try_freeze_all_groups(
         &self,
         base_positions: Option<&LogPositions>,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
@@ -196,7 +197,7 @@ impl Metadata {
             )
             .await?
             .applied;
-        // Start at a random replica, in case one is damaged.
+        // Start at a random replica, so that one damaged replica does not affect every backup.
         let first_replica = rand::random_range(0..connections.len().max(1));
         let (mut failure_reason, mut may_have_changes) =
             ("no metadata replica responded".to_owned(), true);
@@ -281,11 +282,11 @@ enum FreezeError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("metadata group {0} has no leader")]
+    #[error("the replica is not the leader of metadata group {0}, which may have no leader")]
     NoLeader(MetaGroupId),
     #[error("{0}")]
     Rejected(String),
-    #[error("the metadata replica is too busy to take a snapshot")]
+    #[error("the metadata replica is too busy to take a snapshot for the backup")]
     Busy,
 }
 

@@ -21,24 +21,25 @@ use tenfour_types::{ConfigVersion, Epoch, Scaled};
 
 /// Timeout of a long poll. The server responds after 10 s if nothing has changed.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Backoff after a failed poll, so that restarting replicas are not overwhelmed.
-const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
-/// Maximum random delay between polls, per node in the cluster. When many nodes start, each creates
-/// a new map epoch. Without a delay, every client would fetch every epoch separately, which costs a
-/// thousand queries per epoch in a large cluster.
+/// Minimum and maximum delay after a failed poll, so that restarting replicas are not overwhelmed.
+const POLL_BACKOFF_RANGE: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_secs(2));
+/// Maximum random delay between polls, per node in the cluster. When many nodes start, each
+/// registration creates a new map epoch. Without a delay, every client would fetch every epoch
+/// separately, which costs a thousand queries per epoch in a large cluster.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
 /// Approximate interval at which the map is read even if no poll reports a change.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const MAP_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Polls for changes until the last `Metadata` handle is dropped.
 pub(super) async fn run(shared: Weak<Shared>) {
     // Start at a random replica, to spread the load.
     let mut next_replica: usize = rand::random_range(0..1024);
-    let mut backoff = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
+    let mut backoff = Backoff::new(POLL_BACKOFF_RANGE.0, POLL_BACKOFF_RANGE.1);
     // Add jitter, so that processes that started together do not all read at the same time.
     let refresh_interval: Duration =
-        REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
+        MAP_REFRESH_INTERVAL / 2 + jitter(MAP_REFRESH_INTERVAL / 2, rand::random());
     let mut last_map_refresh = Instant::now();
     // Discover the replicas immediately, because a short-lived process may exit before its first
     // poll returns.
@@ -59,7 +60,8 @@ pub(super) async fn run(shared: Weak<Shared>) {
         let links = metadata.shared.router.links();
         let link = links.get(next_replica % links.len().max(1)).cloned();
         next_replica = next_replica.wrapping_add(1);
-        // Hold no strong reference while the poll waits.
+        // Hold no strong reference while the poll waits, so that this task does not keep the client
+        // alive.
         drop((metadata, links));
         let poll_result = match &link {
             Some(link) => long_poll(link, cached_versions).await,
@@ -76,7 +78,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
         if let Some(link) = link.as_ref().filter(|_| poll_result.is_some()) {
             metadata.discover_replicas_from(link).await;
         }
-        let is_refreshed = match poll_result {
+        let are_caches_current = match poll_result {
             Some((epoch, config_version)) => {
                 refresh_stale_caches(&metadata, cached_versions, epoch, config_version).await
             }
@@ -89,7 +91,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
         }
         let node_count = metadata.map().nodes.len() as u32;
         drop(metadata);
-        let delay: Duration = if is_refreshed {
+        let delay: Duration = if are_caches_current {
             backoff.reset();
             jitter(
                 JITTER_PER_NODE.saturating_mul(node_count).min(JITTER_MAX),

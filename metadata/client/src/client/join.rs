@@ -21,7 +21,7 @@ pub enum JoinError {
     Unreachable(HostPort, String),
     /// The replica could not prove that it knows the token.
     #[error(
-        "the replica at {0} does not recognise this token: it belongs to another cluster, it is \
+        "the replica at {0} does not recognise this join token: the token is for another cluster or is \
          incomplete, or the replica's version does not support tokens"
     )]
     UnknownToken(HostPort),
@@ -30,7 +30,8 @@ pub enum JoinError {
     Rejected(String),
 }
 
-/// The response to a join request. It has no `Debug`, because it may contain keys.
+/// The response to a join request. It does not implement `Debug`, because the payload may contain
+/// keys.
 pub struct JoinResponse {
     /// The configuration, as supplied by the process that hosts the replica. Opaque to this crate.
     pub payload: Vec<u8>,
@@ -51,13 +52,11 @@ pub async fn request_join(
             "timed out waiting for a response".to_owned(),
         )
     };
-    let response_future = tokio::time::timeout(
+    let timed_request = tokio::time::timeout(
         RESPONSE_TIMEOUT.scaled(),
         send_join_request(address, token, request),
     );
-    response_future
-        .await
-        .unwrap_or_else(|_| Err(timeout_error()))
+    timed_request.await.unwrap_or_else(|_| Err(timeout_error()))
 }
 
 async fn send_join_request(

@@ -5,8 +5,8 @@
 //!
 //! Invariant: a watermark never passes an undecided command or stripe, or a read in progress. A
 //! ticket that is dropped undecided therefore holds the watermark back until the lease ends. A
-//! lease ends either explicitly, or when its holder acquires another lease, as a gateway does after
-//! a crash.
+//! lease is either ended explicitly, or ends when its holder acquires another lease, as a gateway
+//! does after a crash.
 
 mod numbers;
 mod tickets;
@@ -30,12 +30,12 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, St
 use tickets::StripeTicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of publish intervals between two checks of whether an idle lease should publish its read
-/// floor (the lowest log index that a read may still use).
+/// An idle lease checks once per this many publish intervals whether to publish its read floor. The
+/// read floor is the lowest log index whose data one of the lease's reads may still use.
 const IDLE_PUBLISH_INTERVAL_COUNT: u64 = 10;
-/// An idle lease publishes only if the group's log has advanced by this many entries, or if the
-/// lease is blocking the release of replaced data.
-const IDLE_ADVANCE_ENTRIES_MIN: u64 = 64;
+/// An idle lease publishes only if its read floor has advanced by this many log entries, or if the
+/// lease keeps overwritten or deleted data from being released (freed).
+const IDLE_FLOOR_ADVANCE_MIN: u64 = 64;
 /// Maximum number of watermarks sent per publish interval to a group with pending releases. Each
 /// watermark releases one batch of overwritten or deleted data, and millions of entries may be
 /// pending after a backup.
@@ -59,15 +59,16 @@ struct Shared {
 #[derive(Default)]
 struct State {
     commands: SequenceTracker,
-    /// One sequence serves all groups, because a stripe may be committed in a different group than
-    /// the one in its id, if that group has been split.
+    /// Stripe numbers. All groups share one sequence, because after a split a stripe may be
+    /// committed in a group other than the one named in its id.
     stripes: SequenceTracker,
     /// Reads in progress, numbered in the order in which they started.
     reads: SequenceTracker,
     groups: BTreeMap<MetaGroupId, GroupState>,
-    /// A ticket was decided since the last watermark.
+    /// Whether any ticket was decided since the last watermark was published.
     has_new_decisions: bool,
-    /// Some group has replaced data whose release is waiting for a watermark.
+    /// Whether any group is waiting for a watermark in order to release overwritten or deleted
+    /// data.
     has_pending_releases: bool,
     is_ended: bool,
 }
@@ -79,15 +80,16 @@ enum PublishReason {
     ReleaseReady,
     /// A ticket of this lease was decided.
     NewDecisions,
-    /// A release is waiting for this lease's readers.
+    /// The group cannot release replaced data until this lease's read floor advances.
     BlocksRelease,
     Idle,
 }
 
 #[derive(Default)]
 struct GroupState {
-    /// Number of the first read that started after this lease learned of the group. Earlier reads
-    /// queried the group's parent, but may still depend on data that now belongs to this group.
+    /// Number of the first read that started after this lease learned of the group. If the group
+    /// was created by a split, earlier reads queried its parent, but may still depend on data that
+    /// now belongs to this group.
     first_read_number: u64,
     /// Number of reads in progress at each log index.
     read_counts: BTreeMap<u64, usize>,
@@ -224,8 +226,8 @@ impl Lease {
         query: IndexQuery,
     ) -> Result<(VersionedIndexResponse, ReadTicket), MetadataError> {
         let group = self.shared.metadata.group_for_query(&query, group);
-        // Pin the highest log index seen so far before querying, since the response cannot be older
-        // than that.
+        // Before querying, pin the highest log index seen so far. The response cannot be older than
+        // that index.
         let highest_applied_index = self.shared.state.lock().group(group).highest_applied_index;
         let mut ticket = self.pin_read(group, highest_applied_index);
         let (group, response) = self
@@ -237,8 +239,8 @@ impl Lease {
         Ok((response, ticket))
     }
 
-    /// Ends the lease. Further commits under it are rejected, and whatever it left undecided is
-    /// released. Call this only when no request is in flight.
+    /// Ends the lease. Further commits under it are rejected, and its undecided commands and
+    /// stripes are released. Call this only when no request is in flight.
     pub async fn end(self) -> Result<(), MetadataError> {
         self.shared.state.lock().is_ended = true;
         match self
@@ -294,8 +296,8 @@ impl Shared {
         }
     }
 
-    async fn publish(&self, include_idle: bool) -> Result<(), MetadataError> {
-        if include_idle {
+    async fn publish(&self, is_idle_check_due: bool) -> Result<(), MetadataError> {
+        if is_idle_check_due {
             self.keep_alive().await;
         }
         let (has_new_decisions, has_pending_releases) = {
@@ -308,7 +310,7 @@ impl Shared {
                 state.has_pending_releases,
             )
         };
-        if !has_new_decisions && !has_pending_releases && !include_idle {
+        if !has_new_decisions && !has_pending_releases && !is_idle_check_due {
             return Ok(());
         }
         let result = self.publish_all(has_new_decisions).await;
@@ -322,14 +324,14 @@ impl Shared {
     async fn publish_all(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
         let mut has_pending_releases = false;
         for group in self.metadata.index_groups() {
-            // Also fetch the group's applied index, which lets the read floor advance even without
-            // reads.
+            // The same query returns the group's applied index, which lets the read floor advance
+            // even without reads.
             let (pending_release, log_index) = self.oldest_pending_release(group).await?;
-            let can_release = pending_release.is_some_and(|pending| pending.is_releasable);
+            let can_release = pending_release.is_some_and(|release| release.is_releasable);
             let is_blocking_release = || {
                 let published_watermark = self.state.lock().group(group).published_watermark;
-                pending_release.is_some_and(|pending| {
-                    published_watermark.reads_below < pending.replaced_at_index
+                pending_release.is_some_and(|release| {
+                    published_watermark.reads_below < release.replaced_at_index
                 })
             };
             let reason = match (has_new_decisions, is_blocking_release(), can_release) {
@@ -391,7 +393,7 @@ impl Shared {
                     .oldest_pending_release(group)
                     .await?
                     .0
-                    .is_some_and(|pending| pending.is_releasable)
+                    .is_some_and(|release| release.is_releasable)
             {
                 break;
             }
@@ -433,7 +435,7 @@ impl Shared {
             PublishReason::ReleaseReady => true,
             PublishReason::NewDecisions => watermark != published_watermark,
             PublishReason::BlocksRelease => floor_advance > 0,
-            PublishReason::Idle => floor_advance >= IDLE_ADVANCE_ENTRIES_MIN,
+            PublishReason::Idle => floor_advance >= IDLE_FLOOR_ADVANCE_MIN,
         };
         should_publish.then_some(watermark)
     }
@@ -456,12 +458,12 @@ impl Shared {
                 watermark,
             },
         };
-        let started = Instant::now();
+        let started_at = Instant::now();
         let result = self.metadata.commit(group, envelope).await;
-        let elapsed = started.elapsed();
+        let elapsed = started_at.elapsed();
         let mut state = self.state.lock();
-        // The command is idempotent, so mark it as decided whatever its outcome. Otherwise it would
-        // hold the watermark back.
+        // The command is idempotent, so mark it as decided whatever its outcome. Otherwise its
+        // sequence number would hold the watermark back.
         state.commands.release(sequence);
         match result? {
             Ok(_) => state.group(group).published_watermark = watermark,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 
 /// How long `require_level` waits for the feature level to be raised before it fails.
-const RAISE_TIMEOUT: Duration = Duration::from_millis(500);
+const LEVEL_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Metadata {
@@ -54,7 +54,7 @@ impl Metadata {
     }
 
     /// Raises the cluster to the highest feature level that all its processes support. If some
-    /// processes prevent the raise, the error names them.
+    /// processes do not support a higher level, the error names them.
     pub async fn raise_level(&self) -> Result<Level, MetadataError> {
         let status = self.refresh_level().await?;
         if !status.lagging_processes.is_empty() {
@@ -79,7 +79,7 @@ impl Metadata {
 
     /// Fails unless the cluster is at this level, or reaches it shortly.
     pub async fn require_level(&self, required_level: Level) -> Result<(), MetadataError> {
-        let deadline = tokio::time::Instant::now() + RAISE_TIMEOUT.scaled();
+        let deadline = tokio::time::Instant::now() + LEVEL_WAIT_TIMEOUT.scaled();
         while required_level > self.level() {
             let current_level = self.refresh_level().await?.level;
             if required_level > current_level && tokio::time::Instant::now() >= deadline {

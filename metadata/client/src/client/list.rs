@@ -6,8 +6,9 @@ use crate::client::{Metadata, MetadataError, invalid_response};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
-    /// Returns one page of the listing over all groups, and the newest config version that any
-    /// group has committed. The page reflects everything acknowledged before the call.
+    /// Returns one page of the object listing, merged from all groups, and the newest config
+    /// version that any group has committed. The page reflects everything acknowledged before the
+    /// call.
     pub async fn list(
         &self,
         request: ListRequest,
@@ -23,7 +24,7 @@ impl Metadata {
         Ok((config_version, ListPage { entries, has_more }))
     }
 
-    /// Like `list`, for all versions.
+    /// Like `list`, but lists all object versions.
     pub async fn list_versions(
         &self,
         request: VersionsRequest,
@@ -86,8 +87,8 @@ impl Entry for VersionListEntry {
 /// Merges sorted pages, each with its truncation flag, and deduplicates common prefixes. All
 /// versions of a key come from one group, so their order is preserved.
 fn merge_pages<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
-    // Stop at the smallest last key of any truncated page, since that group's later entries are
-    // unknown.
+    // A group with a truncated page may have more entries after that page's last key. Cut the
+    // merged list off at the smallest such key.
     let cutoff_key = pages
         .iter()
         .filter(|(_, has_more)| *has_more)

@@ -27,8 +27,9 @@ impl Metadata {
     }
 
     /// Adds a replica as a learner of group 0 only. The replica votes in no group until groups are
-    /// moved to it. It must be running with an empty directory and an unused id. Also enables
-    /// automatic group moves, unless an operator has configured them before. Idempotent.
+    /// moved to it. The replica must be running with an empty directory and an unused id. Also
+    /// enables automatic group moves, unless an operator has already enabled or disabled them.
+    /// Idempotent.
     pub async fn add_non_voting_replica(
         &self,
         replica_id: u64,
@@ -80,7 +81,7 @@ impl Metadata {
             }
             if Instant::now() > deadline {
                 return Err(MetadataError::Unavailable(format!(
-                    "a membership change of group {group} is still in progress"
+                    "a membership change of metadata group {group} is still in progress"
                 )));
             }
             tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
@@ -134,7 +135,8 @@ impl Metadata {
         self.add_learner(replica_id, address, &[group]).await
     }
 
-    /// Returns a group's members, as confirmed by its leader, or `None` during a change.
+    /// Returns a group's members, as confirmed by its leader, or `None` while a membership change
+    /// is in progress.
     pub async fn confirmed_members(
         &self,
         group: MetaGroupId,

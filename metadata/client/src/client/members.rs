@@ -16,7 +16,7 @@ use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial delay before polling a lagging voter again; doubled after each poll.
 const LAG_POLL_INITIAL_BACKOFF: Duration = Duration::from_millis(8);
-/// Timeout for learning a replica's id.
+/// Timeout for connecting to a replica in order to learn its id.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a digest request, which makes a replica read all its tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -24,7 +24,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// retry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a flush of one group's tables has been pending on one replica.
+/// How long one replica has been waiting to flush a group's full memtables to disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlushWait {
     pub replica: u64,
@@ -99,15 +99,15 @@ impl Metadata {
             response
         });
         // Deduplicate replicas that have several addresses.
-        let mut waits_by_replica_and_group = BTreeMap::new();
+        let mut flush_waits_by_replica_and_group = BTreeMap::new();
         for (status, group_waits) in join_all(requests).await.into_iter().flatten() {
-            waits_by_replica_and_group.extend(
+            flush_waits_by_replica_and_group.extend(
                 group_waits
                     .into_iter()
                     .map(|(group, duration)| ((status.replica, group), duration)),
             );
         }
-        waits_by_replica_and_group
+        flush_waits_by_replica_and_group
             .into_iter()
             .map(|((replica, group), duration)| FlushWait {
                 replica,
@@ -137,8 +137,8 @@ impl Metadata {
     }
 
     /// Returns the address, the applied index and a digest of the group's tables for each replica
-    /// that responds. Digests at the same index must be equal. Each replica reads all its rows to
-    /// compute the digest.
+    /// that responds. Replicas at the same applied index must have equal digests. Each replica
+    /// reads all its rows to compute the digest.
     pub async fn digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
         let links = self.shared.router.links();
         let requests = links.iter().map(|link| async move {
@@ -218,8 +218,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Promotes a learner and removes another replica, in one change per group. The removed replica
-    /// may then be stopped. Idempotent.
+    /// Promotes a learner to voter and removes another replica, in one membership change per group.
+    /// The removed replica may then be stopped. Idempotent.
     pub async fn change_voters(
         &self,
         added_voter: Option<u64>,
@@ -276,14 +276,19 @@ impl Metadata {
             .await
     }
 
-    /// Returns the group after `group`, for a membership change that visits every group. After the
-    /// last known group, the config is refreshed first, because a concurrent split may have created
-    /// a group with the old members. Groups created after that refresh inherit the new members.
+    /// Returns the group after `group`, for a membership change that visits every group. If `group`
+    /// is the last known group, this function refreshes the config first, because a concurrent
+    /// split may have created another group with the old members. Groups created after that refresh
+    /// inherit the new members.
     pub(super) async fn group_after(
         &self,
         group: MetaGroupId,
     ) -> Result<Option<MetaGroupId>, MetadataError> {
-        let next_group = || self.index_groups().into_iter().find(|other| *other > group);
+        let next_group = || {
+            self.index_groups()
+                .into_iter()
+                .find(|candidate_group| *candidate_group > group)
+        };
         if next_group().is_none() {
             self.refresh_config().await?;
         }
@@ -310,8 +315,8 @@ impl Metadata {
 }
 
 /// Waits for a lagging replica to catch up, so that normal lag is not reported as a problem. Under
-/// load every follower is a few entries behind; only a follower that keeps lagging is unfit for
-/// failover.
+/// load every follower is a few entries behind; only a follower that stays behind is unfit to take
+/// over as leader.
 ///
 /// Polls until the deadline, or until the replica's applied index reaches the leader's reported
 /// index in every group where the replica votes. A lagging replica is polled at least once. Updates

@@ -22,7 +22,8 @@ pub struct Replicas {
 }
 
 impl Metadata {
-    /// Subscribes to the newest known membership, which is empty until a replica has reported it.
+    /// Subscribes to the newest known set of replicas. The set is empty until a replica has
+    /// reported the membership.
     pub fn replicas(&self) -> watch::Receiver<Replicas> {
         self.shared.replicas.subscribe()
     }

@@ -18,8 +18,8 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// Attempt timeout for commands of group 0, which may wait until every other group has committed
-/// the change as a fence.
+/// Attempt timeout for commands of group 0. Such a command may wait until every other group has
+/// committed the change as a fence.
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Attempt timeout for membership changes, which wait for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,13 +27,13 @@ const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// if the leader fails. Otherwise the new leader might mark the node down before hearing from it.
 const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Minimum and maximum delay between passes over the replicas while there is no leader. The delay
-/// doubles after each pass, and has jitter because all clients wait for the same leader.
+/// doubles after each pass. Jitter keeps all clients from retrying at the same moment.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
 /// Default limit on the number of learned addresses. A learned address was reported by a replica
 /// rather than configured.
 const LEARNED_ADDRESSES_MAX: usize = 16;
-/// Higher limit that applies while every learned address is connected, since any of those replicas
-/// may lead a group.
+/// The limit on learned addresses while all of them are connected. It is higher, because any
+/// connected replica may lead a group and should not be evicted.
 const CONNECTED_ADDRESSES_MAX: usize = 128;
 /// Number of groups whose leaders are cached.
 const CACHED_LEADERS_MAX: usize = 128;
@@ -134,7 +134,7 @@ impl Router {
         timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
         let deadline = Instant::now() + timeout;
-        let (mut may_have_been_sent, mut backoff, mut failure_reason) = (
+        let (mut may_have_been_received, mut backoff, mut failure_reason) = (
             false,
             Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
             String::new(),
@@ -147,19 +147,19 @@ impl Router {
         let first_position = position;
         // Replicas that have failed in the current pass over all replicas. Redirects to them are
         // ignored.
-        let mut failed_replicas = Vec::new();
+        let mut failed_positions = Vec::new();
         let mut wrong_peer_count = 0;
         loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() {
-                return Err(if may_have_been_sent {
+            let remaining_time = deadline.saturating_duration_since(Instant::now());
+            if remaining_time.is_zero() {
+                return Err(if may_have_been_received {
                     timeout_error
                 } else {
                     MetadataError::Unavailable(failure_reason)
                 });
             }
             match self
-                .attempt(&self.link(position), kind, group, request, remaining)
+                .attempt(&self.link(position), kind, group, request, remaining_time)
                 .await
             {
                 Ok(AttemptOutcome::Response(frame)) => {
@@ -174,28 +174,28 @@ impl Router {
                 // Even if this attempt was rejected, an earlier attempt whose response was lost may
                 // have been applied.
                 Err(error) => {
-                    return Err(if may_have_been_sent && is_command {
+                    return Err(if may_have_been_received && is_command {
                         timeout_error
                     } else {
                         error
                     });
                 }
                 Ok(AttemptOutcome::Redirect(leader_hint, message)) => {
-                    failed_replicas.push(position);
+                    failed_positions.push(position);
                     failure_reason = message;
                     if let Some(leader_position) =
-                        leader_hint.filter(|leader| !failed_replicas.contains(leader))
+                        leader_hint.filter(|leader| !failed_positions.contains(leader))
                     {
                         position = leader_position;
                         continue;
                     }
                 }
                 Ok(AttemptOutcome::OutcomeUnknown) => {
-                    failed_replicas.push(position);
-                    may_have_been_sent = true;
+                    failed_positions.push(position);
+                    may_have_been_received = true;
                 }
                 Ok(AttemptOutcome::WrongPeer(message)) => {
-                    failed_replicas.push(position);
+                    failed_positions.push(position);
                     wrong_peer_count += 1;
                     failure_reason = message;
                 }
@@ -204,12 +204,12 @@ impl Router {
             let replica_count = self.replica_count();
             position = (first_position + attempt_count) % replica_count;
             if attempt_count % replica_count == 0 {
-                if wrong_peer_count >= replica_count && !may_have_been_sent {
+                if wrong_peer_count >= replica_count && !may_have_been_received {
                     return Err(MetadataError::ClusterMismatch(failure_reason));
                 }
                 wrong_peer_count = 0;
-                failed_replicas.clear();
-                tokio::time::sleep(backoff.next_delay(rand::random()).min(remaining)).await;
+                failed_positions.clear();
+                tokio::time::sleep(backoff.next_delay(rand::random()).min(remaining_time)).await;
             }
         }
     }
@@ -221,9 +221,9 @@ impl Router {
         kind: Kind,
         group: MetaGroupId,
         request: &impl Serialize,
-        remaining: Duration,
+        remaining_time: Duration,
     ) -> Result<AttemptOutcome, MetadataError> {
-        let attempt_timeout = remaining.min(match kind {
+        let attempt_timeout = remaining_time.min(match kind {
             Kind::ClusterCommand => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
             Kind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
             Kind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
@@ -263,7 +263,7 @@ impl Router {
             Kind::NotLeader => {
                 let leader: Option<(u64, String)> = frame.decode().flatten();
                 let position = leader.and_then(|(id, address)| self.replica_position(id, &address));
-                AttemptOutcome::Redirect(position, "the group has no leader".to_owned())
+                AttemptOutcome::Redirect(position, "the metadata group has no leader".to_owned())
             }
             Kind::OutcomeUnknown => AttemptOutcome::OutcomeUnknown,
             Kind::Busy => AttemptOutcome::Redirect(
@@ -298,14 +298,14 @@ impl Router {
     /// Remembers an address, and returns its position in `links`. At the limit, evicts the oldest
     /// learned address that is not connected, or the oldest one if all are connected.
     pub(super) fn add_address(&self, address: &HostPort) -> usize {
-        let position_in =
+        let find_position =
             |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);
-        let position = position_in(&self.links.read());
+        let position = find_position(&self.links.read());
         if let Some(position) = position {
             return position;
         }
         let mut links = self.links.write();
-        if let Some(position) = position_in(&links) {
+        if let Some(position) = find_position(&links) {
             return position;
         }
         let new_link = Arc::new(self.link_to(address));
@@ -362,7 +362,7 @@ impl Router {
         let links = self.links.read();
         match links.get(position % links.len().max(1)) {
             Some(link) => Arc::clone(link),
-            // No addresses are known, so use one that refuses connections.
+            // No addresses are known, so return a link to port 0, to which connecting always fails.
             None => Arc::new(Link::new(
                 ([127, 0, 0, 1], 0),
                 self.identity.clone(),
@@ -469,7 +469,7 @@ mod tests {
         assert_eq!(
             router.leader_position(MetaGroupId(0)),
             1,
-            "the next request starts at the new leader"
+            "the next request should go to the new leader first"
         );
     }
 
@@ -505,7 +505,8 @@ mod tests {
             error_for_responses([Some(Kind::Rejected), None], outcome_unknown()).await,
             rejected_error
         );
-        // A reply means that the command was applied, although it cannot be decoded as a `bool`.
+        // The reply cannot be decoded as a `bool`, but it shows that the command was applied. The
+        // outcome is therefore unknown, not a failure.
         assert_eq!(
             error_for_responses([Some(Kind::NotLeader), Some(Kind::Done)], outcome_unknown()).await,
             outcome_unknown()

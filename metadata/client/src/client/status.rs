@@ -4,11 +4,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::{HostPort, MetaGroupId};
 
-/// A voter that lags by more entries than this must catch up before it counts towards fault
-/// tolerance.
+/// A voter that lags by more than this many log entries does not count towards fault tolerance.
 const LAG_ENTRIES_MAX: u64 = 5_000;
 
-/// A group as one replica sees it.
+/// The status of one Raft group, as reported by one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupStatus {
     pub group: MetaGroupId,
@@ -26,7 +25,7 @@ pub struct GroupStatus {
     pub purged_index: u64,
 }
 
-/// All groups as one replica sees them.
+/// The status of all Raft groups, as reported by one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaStatus {
     pub replica: u64,
@@ -38,12 +37,13 @@ pub struct ReplicaStatus {
 pub struct MetadataStatus {
     /// The replicas that responded, with their addresses, ordered by id.
     pub replicas: Vec<(HostPort, ReplicaStatus)>,
-    /// Addresses of members, or possible members, that did not respond.
+    /// Addresses that did not respond, except those known not to belong to a member.
     pub unreachable: Vec<HostPort>,
 }
 
 impl MetadataStatus {
-    /// Returns the leader's view of the group, or else that of the most advanced replica.
+    /// Returns the leader's view of the group, or, without a leader, the view of the replica with
+    /// the highest term and applied index.
     pub fn group(&self, group: MetaGroupId) -> Option<&GroupStatus> {
         self.most_authoritative_status(group)
             .map(|(_, group_status)| group_status)
@@ -102,7 +102,7 @@ impl MetadataStatus {
     }
 
     /// Returns how many more replicas can fail before some group loses its majority, or `None` if a
-    /// group has already lost it.
+    /// group has already lost its majority.
     pub fn tolerated_failures(&self) -> Option<usize> {
         self.groups()
             .map(|group_status| {
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(
             leaderless_status.count_voters(&purged_status),
             (2, 1),
-            "one replica needs a snapshot"
+            "a replica that needs a snapshot should count as lagging"
         );
         let mut lost_store_status = status_with_indexes([9, 9, 9]);
         let (_, third_replica) = lost_store_status.replicas.last_mut().unwrap();
@@ -235,7 +235,7 @@ mod tests {
                 lost_store_status.tolerated_failures()
             ),
             ((2, 0), Some(0)),
-            "a replica with a new store does not count"
+            "a replica that lost its store should not count as a voter"
         );
     }
 }

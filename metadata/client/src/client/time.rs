@@ -8,7 +8,7 @@ use tenfour_types::level::CLUSTER_QUERY_COUNTS;
 use tenfour_types::{MetaGroupId, Scaled as _};
 use tokio::time::{sleep, timeout};
 
-const TIME_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+const WAIT_FOR_TIME_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Metadata {
@@ -20,8 +20,8 @@ impl Metadata {
             && self.cluster_query(query).await.is_ok()
     }
 
-    /// Waits up to a second for `group`'s committed time to reach `time_ms`. Returns false if it
-    /// does not.
+    /// Waits up to a second for `group`'s committed time to reach `time_ms`. Returns whether that
+    /// time was reached.
     pub async fn wait_for_time(&self, group: MetaGroupId, time_ms: u64) -> bool {
         let poll_until_reached = async {
             loop {
@@ -36,7 +36,7 @@ impl Metadata {
                 }
             }
         };
-        timeout(TIME_WAIT_TIMEOUT.scaled(), poll_until_reached)
+        timeout(WAIT_FOR_TIME_TIMEOUT.scaled(), poll_until_reached)
             .await
             .unwrap_or(false)
     }

@@ -5,8 +5,8 @@
 //! has a wrong checksum, which happens if a page inside a value was lost. Truncating is safe,
 //! because the Raft log replays everything after the last intact batch.
 //!
-//! Older journals are not truncated: they were synced when sealed, so a power cut cannot have
-//! damaged them.
+//! Older journals are not truncated: fjall synced them when it switched to the next journal, so a
+//! power cut cannot have damaged them.
 //!
 //! The format is that of fjall 3 (`journal/entry.rs`); numbers are little-endian:
 //! ```text
@@ -27,7 +27,7 @@ const TAG_ITEM: u8 = 2;
 const TAG_END: u8 = 3;
 const TAG_CLEAR: u8 = 4;
 const MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
-/// Maximum plausible length of a stored value; far above any row.
+/// Maximum plausible length of a stored value; far above the size of any real row.
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
 /// Truncates the database's newest journal after its last intact batch. Returns the number of bytes
@@ -58,8 +58,8 @@ fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest_number_and_path.map(|(_, path)| path))
 }
 
-/// Returns the sequence number at which the newest journal's intact batches end, or `None` if the
-/// journal is new and has no batches.
+/// Returns the first sequence number that is not covered by the newest journal's intact batches, or
+/// `None` if the journal is new and has no batches.
 pub fn first_missing_sequence(database_dir: &Path) -> io::Result<Option<u64>> {
     let Some(path) = newest_journal(database_dir)? else {
         return Ok(None);
@@ -141,16 +141,29 @@ fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::R
         return Ok(None);
     };
     hasher.update(&header);
-    let [.., k0, k1, _, _, _, _, s0, s1, s2, s3] = header;
-    let stored_bytes = u32::from_le_bytes([s0, s1, s2, s3]);
+    let [
+        ..,
+        key_len_0,
+        key_len_1,
+        _,
+        _,
+        _,
+        _,
+        stored_len_0,
+        stored_len_1,
+        stored_len_2,
+        stored_len_3,
+    ] = header;
+    let stored_bytes = u32::from_le_bytes([stored_len_0, stored_len_1, stored_len_2, stored_len_3]);
     if stored_bytes > VALUE_BYTES_MAX {
         return Ok(None);
     }
-    let mut body = vec![0; usize::from(u16::from_le_bytes([k0, k1])) + stored_bytes as usize];
-    if !reader.try_read_exact(&mut body)? {
+    let mut key_and_value =
+        vec![0; usize::from(u16::from_le_bytes([key_len_0, key_len_1])) + stored_bytes as usize];
+    if !reader.try_read_exact(&mut key_and_value)? {
         return Ok(None);
     }
-    hasher.update(&body);
+    hasher.update(&key_and_value);
     Ok(Some(()))
 }
 

@@ -1,9 +1,10 @@
-//! Verifies checksums in a fjall database's files that fjall 3 does not verify itself. Runs before
-//! the database is opened.
+//! Verifies those checksums in a fjall database that fjall 3 writes but does not verify. The check
+//! runs before the database is opened.
 //!
-//! Each table and each table list has a checksum over its own metadata. If a list is damaged, fjall
-//! silently omits tables. If a length field is damaged, fjall allocates as much memory as the field
-//! specifies, which crashes the process at every start.
+//! Each table (SST file) and each table list (the file that names a keyspace's current tables) has
+//! a checksum over its own metadata. If a list is damaged, fjall silently omits tables. If a length
+//! field is damaged, fjall allocates as much memory as the field specifies, which crashes the
+//! process at every start.
 //!
 //! ```text
 //! keyspaces/N/current    list number u64 | list XXH3 u128 | 0 u8
@@ -25,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_128;
 const TRAILER_BYTES: u64 = 38;
 const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 /// Far larger than any valid table of contents.
-const CONTENTS_BYTES_MAX: u64 = 1 << 20;
+const TABLE_OF_CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
 /// Verifies the checksums of the table lists, and of each listed table's table of contents.
 /// Unlisted tables are ignored: they are half-written leftovers of a power cut, and fjall removes
@@ -142,10 +143,10 @@ fn check_table_of_contents(table_path: &Path) -> io::Result<()> {
         return Ok(());
     };
     let contents_offset = u64::from_le_bytes(*offset_bytes);
-    let length = trailer_offset
+    let contents_len = trailer_offset
         .checked_sub(contents_offset)
-        .filter(|length| *length <= CONTENTS_BYTES_MAX);
-    let mut contents = vec![0; length.ok_or_else(|| corruption_error(table_path))? as usize];
+        .filter(|contents_len| *contents_len <= TABLE_OF_CONTENTS_BYTES_MAX);
+    let mut contents = vec![0; contents_len.ok_or_else(|| corruption_error(table_path))? as usize];
     file.read_exact_at(&mut contents, contents_offset)?;
     match xxh3_128(&contents) == u128::from_le_bytes(*checksum) {
         true => Ok(()),
@@ -187,15 +188,16 @@ mod tests {
         let current_file_bytes = fs::read(keyspace_dir.join("current")).unwrap();
         let list_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
         let table_path = list_dir(&keyspace_dir.join("tables")).unwrap().remove(0);
-        for (path, tail_bytes) in [(&list_path, 0), (&table_path, 60)] {
+        for (path, corruptible_tail_len) in [(&list_path, 0), (&table_path, 60)] {
             let original_bytes = fs::read(path).unwrap();
-            let first_offset = if tail_bytes == 0 {
+            let first_offset = if corruptible_tail_len == 0 {
                 0
             } else {
-                original_bytes.len() - tail_bytes
+                original_bytes.len() - corruptible_tail_len
             };
             for offset in (first_offset..original_bytes.len()).filter(|offset| {
-                tail_bytes == 0 || !is_unchecked_trailer_byte(original_bytes.len() - offset)
+                corruptible_tail_len == 0
+                    || !is_unchecked_trailer_byte(original_bytes.len() - offset)
             }) {
                 let mut corrupted_bytes = original_bytes.clone();
                 corrupted_bytes[offset] ^= 1;
@@ -212,7 +214,8 @@ mod tests {
         let contents_offset = half_written_table.len() - 60;
         half_written_table[contents_offset..contents_offset + 8].fill(0);
         fs::write(table_path.with_file_name("77"), half_written_table).unwrap();
-        check_tables(dir.path()).expect("unlisted tables are ignored");
+        check_tables(dir.path())
+            .expect("a damaged table that is not in the table list should be ignored");
     }
 
     /// Whether the byte at this distance from the end of a table is in a trailer field that

@@ -18,7 +18,7 @@ const HEADER_BYTES: usize = 11;
 /// Maximum encoded size of the trailing fields that an older sender omits. `decode_extensible` pads
 /// the body with this many zeros.
 const EXTENSION_BYTES_MAX: usize = 256;
-/// Minimum growth of the read buffer.
+/// Initial size of the read buffer, and the minimum free space reserved before each read.
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// The type of a request or response.
@@ -75,7 +75,7 @@ pub enum Kind {
     Done = 64,
     /// This replica does not lead the group; the request had no effect.
     NotLeader = 65,
-    /// The request may have been applied, or may still be.
+    /// The request may have been applied already, or may be applied later.
     OutcomeUnknown = 66,
     /// The request had no effect, and a retry will not help. The body gives the reason.
     Rejected = 67,
@@ -85,7 +85,7 @@ pub enum Kind {
 
 impl Kind {
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
-        const ALL: [Kind; 27] = [
+        const ALL_KINDS: [Kind; 27] = [
             Kind::Append,
             Kind::Vote,
             Kind::SnapshotBegin,
@@ -114,7 +114,7 @@ impl Kind {
             Kind::Rejected,
             Kind::Busy,
         ];
-        ALL.into_iter().find(|kind| *kind as u8 == byte)
+        ALL_KINDS.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 
@@ -256,7 +256,8 @@ impl FrameReader {
         }
     }
 
-    /// Raises the size limit for the client side, since some responses grow with the cluster.
+    /// Raises the frame size limit to `RESPONSE_BYTES_MAX`. Clients use this, since some responses
+    /// grow with the cluster.
     pub fn for_responses(self) -> Self {
         Self {
             max_bytes: RESPONSE_BYTES_MAX,
@@ -309,7 +310,8 @@ impl FrameReader {
     }
 }
 
-/// Takes the next frame from `buffer` if it is complete. Fails if it exceeds `max_bytes`.
+/// Takes the next frame from `buffer` if it is complete. Fails if the frame is larger than
+/// `max_bytes`, or shorter than its header.
 pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Frame>> {
     let Some((length_field, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);

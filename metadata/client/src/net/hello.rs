@@ -27,7 +27,8 @@ pub struct Hello {
 pub enum Role {
     /// A gateway, node or operator command.
     Client,
-    /// A replica and the incarnation of its store, which changes when a lost store is recreated.
+    /// A metadata replica. `incarnation` identifies its store, and changes when a lost store is
+    /// recreated.
     Replica { id: u64, incarnation: u128 },
 }
 
@@ -76,7 +77,7 @@ impl Hello {
 
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(&(self, self.max_feature_level)).unwrap_or_default();
-        // Omit the offer if it is plaintext only, to match the encoding of versions without
+        // Omit the encryption offer if it is `PlainText`, to match the encoding of versions without
         // encryption.
         if self.encryption != EncryptionOffer::PlainText {
             bytes.push(self.encryption.code());
@@ -133,10 +134,10 @@ mod tests {
                 local_hello.check(&sent_hello.to_bytes()),
                 Ok(sent_hello.clone())
             );
-            let (old_hello, level) =
-                decode_as_old_release(&sent_hello.to_bytes()).expect("a Hello message");
+            let (old_release_hello, level) = decode_as_old_release(&sent_hello.to_bytes())
+                .expect("the hello message should encode and decode");
             assert_eq!(
-                (old_hello.cluster, old_hello.role, level),
+                (old_release_hello.cluster, old_release_hello.role, level),
                 (
                     local_hello.cluster,
                     local_hello.role,
@@ -144,8 +145,11 @@ mod tests {
                 )
             );
         }
-        let old_hello = postcard::to_stdvec(&(&local_hello, Level(2))).expect("a Hello message");
-        let received_hello = local_hello.check(&old_hello).expect("a Hello message");
+        let old_release_hello = postcard::to_stdvec(&(&local_hello, Level(2)))
+            .expect("the hello message should encode and decode");
+        let received_hello = local_hello
+            .check(&old_release_hello)
+            .expect("the hello message should encode and decode");
         assert_eq!(
             (received_hello.max_feature_level, received_hello.encryption),
             (Level(2), EncryptionOffer::PlainText)

@@ -146,8 +146,12 @@ mod tests {
             }
             for frame_reader in [&mut server_reader, &mut client_reader] {
                 for id in 0..20u64 {
-                    let frame = frame_reader.next().await.unwrap().expect("a frame");
-                    let body: Vec<u8> = frame.decode().expect("a body");
+                    let frame = frame_reader
+                        .next()
+                        .await
+                        .unwrap()
+                        .expect("the connection closed before all frames arrived");
+                    let body: Vec<u8> = frame.decode().expect("failed to decode the frame's body");
                     assert!(frame.id == id && body == vec![id as u8; 1 + id as usize * 50_000]);
                 }
             }

@@ -30,9 +30,10 @@ const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The connection is closed after this many consecutive abandoned requests, if nothing was received
 /// for [`SILENCE_TIMEOUT`].
 const ABANDONED_REQUESTS_MAX: u64 = 4;
+/// Minimum time without any received frame before a connection with abandoned requests is closed.
 /// See [`ABANDONED_REQUESTS_MAX`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
-/// Maximum number of requests in flight per connection. Further ones fail with `NotSent`.
+/// Maximum number of requests in flight per connection. Further requests fail with `NotSent`.
 const PENDING_REQUESTS_MAX: usize = 16 << 10;
 
 /// Why a request got no response.
@@ -54,8 +55,8 @@ pub enum LinkError {
     ConnectionLost,
 }
 
-/// Rate-limits the logging of link errors. It is process-wide, since each new connection would
-/// otherwise log the same error again.
+/// Rate-limits the logging of link errors. The limiter is process-wide, since each new connection
+/// would otherwise log the same error again.
 static LOG_LIMITER: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 
 impl LinkError {
@@ -80,7 +81,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Uses the process's wire encryption setting.
+    /// Creates an identity with the process-wide wire encryption setting.
     pub fn new(key: ClusterKey, hello: Hello) -> Self {
         Self {
             key,
@@ -104,7 +105,7 @@ pub struct Link {
     identity: Identity,
     expected_peer: ExpectedPeer,
     current: Mutex<Option<Arc<Connection>>>,
-    /// Held while connecting.
+    /// Held while connecting, so that only one caller connects at a time.
     connect_lock: tokio::sync::Mutex<ConnectFailures>,
 }
 
@@ -129,8 +130,8 @@ impl ConnectFailures {
         backoff.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
-    /// Records a failure. A wrong-peer error is logged only if it repeats. The first one is only
-    /// returned, because the caller may report it and give up.
+    /// Records a failure. A wrong-peer error is logged only if it repeats. The first occurrence is
+    /// not logged, because the caller may report the error itself and give up.
     fn record(&mut self, error: LinkError, now: Instant) {
         self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
             self.wrong_peer_count + 1
@@ -163,7 +164,7 @@ impl Link {
         &self.address
     }
 
-    /// The live connection, if there is one.
+    /// Returns the open connection, if there is one.
     pub fn current_connection(&self) -> Option<Arc<Connection>> {
         self.current
             .lock()
@@ -293,8 +294,8 @@ struct Shared {
     /// Requests that await a response, by id. `None` once the connection is closed.
     pending: Mutex<Option<HashMap<u64, ResponseSender>>>,
     next_id: AtomicU64,
-    started: Instant,
-    /// Time of the last received frame, in milliseconds since `started`.
+    opened_at: Instant,
+    /// Time of the last received frame, in milliseconds since `opened_at`.
     last_received_ms: AtomicU64,
     /// Number of requests abandoned since the last received frame.
     abandoned_requests: AtomicU64,
@@ -313,7 +314,7 @@ impl Connection {
         let shared = Arc::new(Shared {
             pending: Mutex::new(Some(HashMap::new())),
             next_id: AtomicU64::new(1),
-            started: Instant::now(),
+            opened_at: Instant::now(),
             last_received_ms: AtomicU64::new(0),
             abandoned_requests: AtomicU64::new(0),
         });
@@ -444,8 +445,10 @@ impl Drop for PendingRequest {
 impl Shared {
     async fn read_responses(&self, mut frame_reader: FrameReader) {
         while let Ok(Some(frame)) = frame_reader.next().await {
-            self.last_received_ms
-                .store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+            self.last_received_ms.store(
+                self.opened_at.elapsed().as_millis() as u64,
+                Ordering::Relaxed,
+            );
             self.abandoned_requests.store(0, Ordering::Relaxed);
             let response_sender = match self.pending.lock().as_mut() {
                 Some(pending) => pending.remove(&frame.id),
@@ -460,7 +463,7 @@ impl Shared {
     fn is_silent(&self) -> bool {
         let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
         self.abandoned_requests.load(Ordering::Relaxed) >= ABANDONED_REQUESTS_MAX
-            && self.started.elapsed() > last_received + SILENCE_TIMEOUT.scaled()
+            && self.opened_at.elapsed() > last_received + SILENCE_TIMEOUT.scaled()
     }
 
     fn shut_down(&self) {
@@ -531,7 +534,7 @@ mod tests {
             [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]
         );
         assert_eq!(
-            backoffs_ms_for(|at| LinkError::Unreachable(at, String::new())),
+            backoffs_ms_for(|peer_address| LinkError::Unreachable(peer_address, String::new())),
             [100; 9]
         );
     }

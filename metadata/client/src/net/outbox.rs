@@ -32,7 +32,7 @@ pub struct Outbox {
 struct State {
     queued_bytes: Vec<u8>,
     /// Encrypted bytes that are not sent yet. They go out before `queued_bytes`.
-    sealed: Vec<u8>,
+    unsent_ciphertext: Vec<u8>,
     /// Whether a write is in progress outside the lock.
     is_writing: bool,
     is_closed: bool,
@@ -50,8 +50,8 @@ impl Outbox {
         }
     }
 
-    /// Queues what `encode` writes, without sending it. Returns `false` if the connection is closed
-    /// or encoding fails.
+    /// Queues the bytes that `encode` writes, without sending them. Returns `false` if the
+    /// connection is closed or encoding fails.
     pub fn enqueue(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
         !state.is_closed && encode(&mut state.queued_bytes).is_ok()
@@ -61,7 +61,7 @@ impl Outbox {
         self.state.lock().is_closed
     }
 
-    /// Wakes the connection's task to send everything that is queued by then.
+    /// Wakes the connection's task, which then sends all queued data.
     pub fn schedule_flush(&self) {
         self.writer_wakeup.notify_one();
     }
@@ -94,7 +94,8 @@ impl Outbox {
             {
                 let state = self.state.lock();
                 if state.is_closed
-                    || state.queued_bytes.len() + state.sealed.len() <= BACKPRESSURE_BYTES
+                    || state.queued_bytes.len() + state.unsent_ciphertext.len()
+                        <= BACKPRESSURE_BYTES
                 {
                     return;
                 }
@@ -107,7 +108,7 @@ impl Outbox {
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        (state.queued_bytes, state.sealed) = (Vec::new(), Vec::new());
+        (state.queued_bytes, state.unsent_ciphertext) = (Vec::new(), Vec::new());
         drop(state);
         self.writer_wakeup.notify_one();
         self.write_finished.notify_waiters();
@@ -149,13 +150,13 @@ impl Outbox {
         let mut state = self.state.lock();
         if state.is_writing
             || state.is_closed
-            || (state.queued_bytes.is_empty() && state.sealed.is_empty())
+            || (state.queued_bytes.is_empty() && state.unsent_ciphertext.is_empty())
         {
             return None;
         }
         state.is_writing = true;
-        if !state.sealed.is_empty() {
-            return Some(std::mem::take(&mut state.sealed));
+        if !state.unsent_ciphertext.is_empty() {
+            return Some(std::mem::take(&mut state.unsent_ciphertext));
         }
         let queued_bytes = std::mem::take(&mut state.queued_bytes);
         drop(state);
@@ -177,7 +178,7 @@ impl Outbox {
             if sent_bytes < bytes.len() {
                 bytes.drain(..sent_bytes);
                 if self.sealer.is_some() {
-                    state.sealed = bytes;
+                    state.unsent_ciphertext = bytes;
                 } else {
                     bytes.append(&mut state.queued_bytes);
                     state.queued_bytes = bytes;

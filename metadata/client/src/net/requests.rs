@@ -1,4 +1,5 @@
-//! Requests to replicas other than commands and queries: group membership, and exports for backups.
+//! The requests that replicas serve besides commands and queries: group membership, and exports for
+//! backups.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -52,11 +53,12 @@ pub enum MembersRequest {
 pub struct VersionedMembers {
     /// Term and index of the membership's log entry.
     pub membership_log_id: (u64, u64),
-    /// Ids and addresses.
+    /// Each member's replica id and address.
     pub members: Vec<(u64, String)>,
 }
 
-/// The response to `Kind::ConfirmMembers`. Not available during a membership change.
+/// The response to `Kind::ConfirmMembers`. A group returns `None` instead while its membership is
+/// changing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
     /// Index of the membership's log entry.

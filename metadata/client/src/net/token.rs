@@ -1,9 +1,9 @@
 //! Join tokens, which authenticate a machine that does not have the cluster key yet.
 //!
-//! A token is derived from the cluster key and the token id, so every replica can compute it
-//! without storing it. The machine sends the id in its hello, and both ends prove possession of the
-//! token with the same handshake that members use for the cluster key. The replica then checks that
-//! the token is still valid.
+//! A token is derived from the cluster key and the token id, so replicas can recompute the token
+//! and need not store it. The machine sends the id in its hello, and both ends prove possession of
+//! the token with the same handshake that members use for the cluster key. The replica then checks
+//! that the token is still valid.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,7 +18,7 @@ const KEY_CONTEXT: &str = "tenfour key of a token to join v1";
 const ID_HEX_DIGITS: usize = 16;
 const TOKEN_HEX_DIGITS: usize = ID_HEX_DIGITS + 32;
 
-/// A malformed token.
+/// The error returned for a malformed join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "invalid join token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`"

@@ -82,14 +82,14 @@ fn save_full_backups(
     )
 }
 
-/// Allocates the next backup number if `last_number` is the last one allocated, so that only one of
+/// Allocates the next backup number if `last_known_number` is the last one allocated, so that only one of
 /// several concurrent callers succeeds.
 pub(super) fn start(
     txn: &mut ClusterTxn<'_>,
-    last_number: u64,
+    last_known_number: u64,
 ) -> Result<ClusterReply, TableError> {
     let mut stored_backups = backups(txn.table)?;
-    if stored_backups.last_started != last_number {
+    if stored_backups.last_started != last_known_number {
         return Ok(Err(ClusterRejection::BackupAlreadyStarted));
     }
     stored_backups.last_started += 1;
@@ -101,9 +101,9 @@ pub(super) fn start(
 /// Abandons any earlier unfinished full backup.
 pub(super) fn start_full(
     txn: &mut ClusterTxn<'_>,
-    last_number: u64,
+    last_known_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let reply = start(txn, last_number)?;
+    let reply = start(txn, last_known_number)?;
     if let Ok(ClusterSuccess::Backup(number)) = reply {
         let BackupSeries {
             backups,
@@ -146,8 +146,8 @@ pub(super) fn finish(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Like `finish`, for feature level 3 and later, where the backup may be incremental. `lost_disks`
-/// is `Some` only for a full backup.
+/// Like `finish`, for feature level 3 and later, where the backup may be incremental.
+/// `finished_backup.lost_disks` is `Some` only for a full backup.
 pub(super) fn finish_in_series(
     txn: &mut ClusterTxn<'_>,
     finished_backup: &FinishedBackup,
@@ -162,7 +162,7 @@ pub(super) fn finish_in_series(
         lost_disks,
         keep_from_ms,
     } = finished_backup;
-    let is_valid = match lost_disks {
+    let is_expected_backup = match lost_disks {
         Some(_) => {
             backup.number == full_backups.last_started
                 && stored_backups
@@ -176,7 +176,7 @@ pub(super) fn finish_in_series(
                 && *series != 0
         }
     };
-    if !is_valid || backup.number > stored_backups.last_started {
+    if !is_expected_backup || backup.number > stored_backups.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost_disk_ids) = lost_disks {
@@ -194,8 +194,8 @@ pub(super) fn finish_in_series(
             lost_disks: lost_disk_ids.clone(),
         });
     }
-    // Keep the backup with the newest data last. A full backup has older data than the incremental
-    // backups that were taken while it was being stored.
+    // The backup with the newest data must be last in `retained`. A full backup has older data than
+    // the incremental backups that were taken while it was being stored.
     let sum_of_log_indexes = |backup: &BackupInfo| {
         backup
             .applied
@@ -233,11 +233,11 @@ pub(super) fn finish_in_series(
 /// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or
 /// later. At least `FULL_BACKUPS_RETAINED_MIN` and at most `FULL_BACKUPS_RETAINED_MAX` full backups remain.
 fn count_expired(full_backups: &[FullBackup], keep_from_ms: u64) -> usize {
-    let count_expired_by_age = full_backups
+    let expired_by_age_count = full_backups
         .iter()
         .rposition(|full_backup| full_backup.taken_ms <= keep_from_ms)
         .unwrap_or(0);
-    count_expired_by_age
+    expired_by_age_count
         .max(full_backups.len().saturating_sub(FULL_BACKUPS_RETAINED_MAX))
         .min(full_backups.len().saturating_sub(FULL_BACKUPS_RETAINED_MIN))
 }

@@ -14,8 +14,8 @@ pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::STATE_MARK))
 }
 
-/// Sets the mark if none exists or the current one is `expected_mark`, and returns the resulting
-/// mark.
+/// Sets the mark if none exists or the current mark is `expected_mark`. Returns the mark that is in
+/// effect afterwards.
 pub(super) fn set_mark(
     txn: &mut ClusterTxn<'_>,
     expected_mark: Option<u128>,

@@ -1,10 +1,10 @@
 //! Bucket creation and removal. Names are unique in the cluster, and a recreated bucket gets a new
 //! id.
 //!
-//! Removal has two steps. First, the bucket is closed to writes, and a fence (an ordered change
-//! that every other metadata group commits) propagates the closure. Second, the caller asks every
-//! group whether the bucket is empty, and reports the result. An empty bucket is removed, and any
-//! other is reopened.
+//! Removal has two steps. First, the bucket is closed to writes. The other metadata groups learn of
+//! this through a fence (an ordered change that each of them commits). Second, the caller asks
+//! every group whether the bucket is empty, and reports the result. An empty bucket is removed, and
+//! a non-empty one is reopened.
 //!
 //! Nothing is committed to a closed bucket, so the result stays valid until the bucket is reopened.
 //! Each attempt to close a bucket has a number (its *round*), and a late result from another round
@@ -90,7 +90,7 @@ pub(super) fn change_settings(
     bucket_id: BucketId,
     change: &BucketChange,
 ) -> Result<ClusterReply, TableError> {
-    let Some(row) = find(txn, bucket_id)? else {
+    let Some(row) = find_by_id(txn, bucket_id)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     settings::change(txn, bucket_id, &row.bucket.owner, change)
@@ -105,7 +105,7 @@ pub(super) fn allocate_quota(
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
-    if find(txn, bucket_id)?.is_none() {
+    if find_by_id(txn, bucket_id)?.is_none() {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     }
     if Quota::from_settings(&settings::load(txn.table, bucket_id)?) != quota {
@@ -118,7 +118,7 @@ pub(super) fn close(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = find(txn, bucket_id)? else {
+    let Some(mut row) = find_by_id(txn, bucket_id)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     if row.bucket.state == BucketState::Closing {
@@ -144,7 +144,7 @@ pub(super) fn finish_close(
     round: u64,
     is_empty: bool,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = find(txn, bucket_id)? else {
+    let Some(mut row) = find_by_id(txn, bucket_id)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     if row.bucket.state != BucketState::Closing || row.closing_round != round {
@@ -227,7 +227,7 @@ fn is_below_bucket_limit(txn: &ClusterTxn<'_>, owner: &str) -> Result<bool, Tabl
     Ok(bucket_count < BUCKETS_PER_USER_MAX && (bucket_count as u64) < limit)
 }
 
-fn find(txn: &ClusterTxn<'_>, bucket_id: BucketId) -> Result<Option<BucketRow>, TableError> {
+fn find_by_id(txn: &ClusterTxn<'_>, bucket_id: BucketId) -> Result<Option<BucketRow>, TableError> {
     if !txn.tracks_config_entries() {
         return Ok(scan_buckets(txn.table, |candidate| candidate.id == bucket_id)?.pop());
     }
@@ -242,7 +242,7 @@ fn find(txn: &ClusterTxn<'_>, bucket_id: BucketId) -> Result<Option<BucketRow>, 
     }
 }
 
-/// Reads all buckets, and returns those that match.
+/// Reads all buckets, and returns those for which `predicate` is true.
 fn scan_buckets(
     table: &dyn Table,
     predicate: impl Fn(&Bucket) -> bool,

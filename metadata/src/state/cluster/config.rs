@@ -12,8 +12,9 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{Config, ConfigBatch, ConfigEntry, ConfigKey, User};
 use tenfour_types::{BucketId, ConfigVersion};
 
-/// Target size of a batch. A batch ends with the entry or version that brings it to this size.
-const BATCH_BYTES: usize = 1 << 20;
+/// Target size of a batch. A batch may exceed this size by one entry, or by the changes of one
+/// config version.
+const BATCH_TARGET_BYTES: usize = 1 << 20;
 
 /// Returns the whole config: buckets, users, and the assignment of key slots to metadata groups.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
@@ -42,7 +43,7 @@ pub fn config_page(
     table: &dyn Table,
     start_after: Option<&ConfigKey>,
 ) -> Result<ConfigBatch, TableError> {
-    read_page(table, start_after, BATCH_BYTES)
+    read_page(table, start_after, BATCH_TARGET_BYTES)
 }
 
 /// Returns the entries that changed after the given version, or `None` if the change log no longer
@@ -51,10 +52,11 @@ pub fn config_updates(
     table: &dyn Table,
     base_version: ConfigVersion,
 ) -> Result<Option<ConfigBatch>, TableError> {
-    read_updates(table, base_version, BATCH_BYTES)
+    read_updates(table, base_version, BATCH_TARGET_BYTES)
 }
 
-/// Returns a final batch that has only the current version and the key slot assignment.
+/// Returns a batch, marked as the last one, that has only the current version and the key slot
+/// assignment.
 pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     Ok(ConfigBatch {
         entries: vec![slots_entry(table)?],
@@ -106,7 +108,7 @@ fn read_page(
                 return Ok(ScanControl::Stop);
             }
             batch_bytes += key.len() + row.len();
-            batch.entries.push(decode(key, row)?);
+            batch.entries.push(decode_entry(key, row)?);
             Ok(ScanControl::Continue)
         })?;
     }
@@ -136,7 +138,7 @@ fn read_updates(
             batch_bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
             batch.entries.push(match (key, row) {
                 (ConfigKey::Slots, _) => slots_entry(table)?,
-                (_, Some(row)) => decode(&row_key, &row)?,
+                (_, Some(row)) => decode_entry(&row_key, &row)?,
                 (ConfigKey::Bucket(name), None) => ConfigEntry::Bucket(name, None),
                 (ConfigKey::Settings(bucket), None) => ConfigEntry::Settings(bucket, None),
                 (ConfigKey::User(access_key), None) => ConfigEntry::User(access_key, None),
@@ -149,7 +151,7 @@ fn read_updates(
 }
 
 /// Decodes a row whose key starts with one of [`CONFIG_ENTRY_TAGS`].
-fn decode(key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
+fn decode_entry(key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
     Ok(match key.first() {
         Some(&tag::BUCKET_NAME) => {
             let bucket = rows::decode::<BucketRow>(row)?.bucket;

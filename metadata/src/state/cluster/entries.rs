@@ -1,5 +1,5 @@
 //! Writes the rows that make up the config. From feature level [`CONFIG_ENTRIES_LEVEL`] on, the rows are
-//! counted, and each version's keys are appended to a change log.
+//! counted, and the keys that each config version changes are appended to a change log.
 
 use super::{ClusterTxn, parse_key_number};
 use crate::state::keys::{self, tag};
@@ -40,7 +40,8 @@ impl ClusterTxn<'_> {
         self.level >= CONFIG_ENTRIES_LEVEL
     }
 
-    /// Writes an entry's row, or removes it. [`ClusterTxn::bump_config_version`] must follow.
+    /// Writes an entry's row, or removes the entry if `row` is `None`. The caller must then call
+    /// [`ClusterTxn::bump_config_version`].
     pub(super) fn set_entry<T: Serialize>(
         &mut self,
         key: ConfigKey,

@@ -1,5 +1,6 @@
 //! Pending fences. A fence is a numbered change from the cluster configuration group (group 0) that
-//! every other metadata group must commit in order. It is kept until all groups have committed it.
+//! every other metadata group must commit in order. Group 0 keeps each fence until all groups have
+//! committed it.
 
 use super::{ClusterTxn, Counters, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
@@ -59,9 +60,9 @@ pub fn resume_fences(
             &[tag::FENCE],
             &start_key,
             &mut |key, _| {
-                let is_contiguous = parse_key_number(key)? == next_fence;
-                next_fence += u64::from(is_contiguous);
-                Ok(if is_contiguous {
+                let is_next_fence = parse_key_number(key)? == next_fence;
+                next_fence += u64::from(is_next_fence);
+                Ok(if is_next_fence {
                     ScanControl::Continue
                 } else {
                     ScanControl::Stop

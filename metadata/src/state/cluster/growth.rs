@@ -1,11 +1,11 @@
-//! Cluster growth and shrinking: admits, drains, replaces and removes nodes, and moves slots a few
-//! at a time.
+//! Grows and shrinks the cluster: admits, drains, replaces and removes nodes, and moves placement
+//! group slots a few at a time.
 //!
 //! Invariants:
 //!
 //! - A disk gets slots only after it has been admitted.
 //! - A draining disk keeps serving its shards.
-//! - A node leaves the map only when no slot is assigned to its disks, or is still moving off them.
+//! - A node stays in the map while any slot is assigned to its disks or moving off them.
 //! - The ids of a removed node and its disks are never reused, because an in-flight commit may
 //!   still reference them.
 
@@ -21,7 +21,8 @@ use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, replace_node};
 use tenfour_types::{DiskId, Epoch, NodeId};
 
-/// Admits the nodes in a single epoch, making their disks eligible for slots. Also cancels a drain.
+/// Admits the nodes in a single epoch, making their disks eligible for slots. Also cancels the
+/// drain of any of these nodes.
 pub(super) fn admit_nodes(
     txn: &mut ClusterTxn<'_>,
     nodes: &[NodeId],
@@ -120,7 +121,7 @@ pub(super) fn replace(
 }
 
 /// Prepares a node's removal: appends a fence after which all metadata groups reject commits with
-/// shards on the node. The node must be empty.
+/// shards on the node. No slot may still reference the node's disks.
 pub(super) fn close(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let map = load(txn.table)?;
     Ok(match disks_of_empty_node(&map, node) {

@@ -50,13 +50,13 @@ pub(super) fn record_location(
     {
         return Ok(Ok(ClusterSuccess::Done));
     }
-    // End the current move only if it was cancelled, or if these voters show that it has happened.
-    // A membership that was read before the move started must not end the move.
-    let is_finished = |group_move: &mut GroupMove| {
-        let is_done = !replicas.contains(&group_move.from) || replicas.contains(&group_move.to);
-        group_move.group == group && (group_move.is_cancelled || is_done)
+    // End the current move only if it was cancelled, or if the reported voters show that the group
+    // has moved. A membership that was read before the move started must not end the move.
+    let should_end_move = |group_move: &mut GroupMove| {
+        let has_moved = !replicas.contains(&group_move.from) || replicas.contains(&group_move.to);
+        group_move.group == group && (group_move.is_cancelled || has_moved)
     };
-    locations.current_move.take_if(is_finished);
+    locations.current_move.take_if(should_end_move);
     locations.groups.insert(
         group,
         Location {
@@ -87,7 +87,7 @@ pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, T
     Ok(current_move.is_some_and(|group_move| group_move.group == group))
 }
 
-/// Gives the child of a split the location of its parent.
+/// Records that the child group of a split is hosted by the same replicas as its parent.
 pub(super) fn inherit_parent_location(
     txn: &mut ClusterTxn<'_>,
     parent: MetaGroupId,

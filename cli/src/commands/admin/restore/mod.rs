@@ -25,7 +25,7 @@ use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{
     ComparisonTotals, ReplicaLocation, RestoreError, RestoreInput, RestoreSource, StagedRestore,
-    Survivor, find_interrupted, is_uninitialised, is_vacant, restore,
+    Survivor, find_interrupted, is_uninitialised, is_vacant, stage_restore,
 };
 use tenfour_metadata_client::backup::{GroupSnapshot, StoredShard};
 use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
@@ -339,7 +339,7 @@ impl RestoreJob {
                 .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
             on_mismatch: &mut |mismatch| mismatch_log.record(&mismatch),
         };
-        let (staged_restore, comparison) = restore(&self.replicas, restore_input)?;
+        let (staged_restore, comparison) = stage_restore(&self.replicas, restore_input)?;
         Ok((staged_restore, comparison, mismatch_log.finish()?))
     }
 

@@ -19,7 +19,7 @@ impl SequenceTracker {
     pub(super) fn add_ref(&mut self, number: u64) {
         *self.ref_counts.entry(number).or_default() += 1;
     }
-    /// Removes a reference. The number is decided when none is left.
+    /// Removes a reference. The number counts as decided once it has no references.
     pub(super) fn release(&mut self, number: u64) {
         if let Some(ref_count) = self.ref_counts.get_mut(&number) {
             *ref_count -= 1;

@@ -15,7 +15,7 @@ impl CommandTicket {
     pub fn id(&self) -> CommandId {
         self.id
     }
-    /// Marks the command as decided, after its reply has been seen.
+    /// Marks the command as decided, once the caller has received its reply.
     pub fn mark_decided(self) {
         self.close();
     }
@@ -109,7 +109,8 @@ pub struct ReadTicket {
 }
 
 impl ReadTicket {
-    /// Moves the pin to the group and log index of the response.
+    /// Makes the ticket protect the data at the response's group and log index, instead of at the
+    /// previous ones.
     pub(super) fn move_to(&mut self, group: MetaGroupId, log_index: u64) {
         let mut state = self.lease.shared.state.lock();
         state.group(group).pin(log_index);
@@ -119,8 +120,8 @@ impl ReadTicket {
 }
 
 impl Clone for ReadTicket {
-    /// The clone keeps the original's read number. A later split may move the data to a new group,
-    /// which retains the data only for reads that started before the split.
+    /// The clone keeps the original's read number. This matters if a split has moved the data to a
+    /// new group, because that group retains the data only for reads that started before the split.
     fn clone(&self) -> Self {
         let Self {
             number,

@@ -16,12 +16,14 @@ use plan::{GroupQuota, Step};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
-/// Maximum number of allocation steps. Each step may lose a race with a concurrent reallocation.
+/// Maximum number of allocation steps. A step has to be repeated if another client reallocates the
+/// quota at the same time.
 const ALLOCATION_STEPS_MAX: usize = 32;
 /// Initial delay between polls while the groups learn of a new allocation; later delays are longer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 /// Time allowed for all groups to learn of the latest allocation. This exceeds any delay from a
-/// slow disk or an election. A group that still disagrees must have been restored from a backup.
+/// slow disk or an election. A group that still has an older allocation after this time must have
+/// been restored from a backup.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a bucket's quota allows a write.
@@ -38,7 +40,7 @@ pub enum QuotaCheck {
 /// A bucket's quota share and usage in each group.
 struct Allocation {
     groups: Vec<(MetaGroupId, BucketUsage)>,
-    /// The highest revision of any group.
+    /// The highest allocation revision that any group reports.
     revision: u64,
     /// Whether all groups have that revision.
     is_converged: bool,
@@ -106,29 +108,30 @@ impl Metadata {
     }
 
     /// Returns the latest allocation, once all groups have it or the timeout has passed. Returns
-    /// `None` until all rows are counted.
+    /// `None` while the bucket's usage is still being counted.
     async fn latest_allocation(
         &self,
         bucket: BucketId,
     ) -> Result<Option<Allocation>, MetadataError> {
-        let mut elapsed = Duration::ZERO;
+        let mut total_backoff = Duration::ZERO;
         loop {
             let Some(usages_by_group) = self.usage_by_group(&[bucket]).await? else {
                 return Ok(None);
             };
             let allocation = Allocation::new(usages_by_group);
-            if allocation.is_converged || elapsed >= CONVERGENCE_TIMEOUT {
+            if allocation.is_converged || total_backoff >= CONVERGENCE_TIMEOUT {
                 return Ok(Some(allocation));
             }
-            let backoff = INITIAL_BACKOFF.max(elapsed / 4);
+            let backoff = INITIAL_BACKOFF.max(total_backoff / 4);
             tokio::time::sleep(backoff.scaled()).await;
-            elapsed += backoff;
+            total_backoff += backoff;
         }
     }
 
     /// Distributes a bucket's quota among the groups. The shares never add up to more than the
-    /// quota. If `extra_demand` is `(group, extra)`, that group's share is raised to fit `extra`.
-    /// If the quota changes in the meantime, the new quota is used.
+    /// quota. If `extra_demand` is `(group, extra)`, that group's share is raised so that it can
+    /// store `extra` in addition to its current usage. If the quota changes in the meantime, the
+    /// new quota is used.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,
@@ -167,12 +170,16 @@ impl Metadata {
                 .iter()
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
-            let plan_step = |quota, select_quota: fn(&BucketUsage) -> GroupQuota, amount| {
+            let plan_step = |quota, select_quota: fn(&BucketUsage) -> GroupQuota, needed_amount| {
                 let group_quotas: Vec<GroupQuota> = groups
                     .iter()
                     .map(|(_, usage)| select_quota(usage))
                     .collect();
-                plan::next_step(quota, &group_quotas, (requesting_group_index, amount))
+                plan::next_step(
+                    quota,
+                    &group_quotas,
+                    (requesting_group_index, needed_amount),
+                )
             };
             let object_quota = |usage: &BucketUsage| GroupQuota {
                 used: usage.used.objects,

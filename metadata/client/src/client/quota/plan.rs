@@ -3,14 +3,14 @@
 //!
 //! A group's capacity is the greater of its share and its usage. Invariant: the capacities add up
 //! to at most the quota, unless the usage alone already exceeds it. Moving quota between groups
-//! therefore takes two steps. The first lowers shares. The second, after the usage has been read
-//! again, hands out only the capacity that was actually freed.
+//! therefore takes two steps. The first lowers shares. The usage is then read again, and the second
+//! step hands out only the capacity that was actually freed.
 
 /// One group's usage and share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct GroupQuota {
     pub(super) used: u64,
-    /// The most that the group may store; `None` means no limit.
+    /// The maximum number of objects or bytes that the group may store; `None` means no limit.
     pub(super) share: Option<u64>,
 }
 
@@ -21,7 +21,7 @@ pub(super) enum Step {
     Settled,
     /// Set these shares, and then read the usage again.
     Allocate(Vec<Option<u64>>),
-    /// The quota is insufficient.
+    /// The unused quota is smaller than the requested amount.
     Full,
 }
 
@@ -65,7 +65,7 @@ pub(super) fn next_step(
             capacity(group_quota) - group_quota.used
         });
     let shortfall = amount.saturating_sub(headroom);
-    let allocate = |share_for: &dyn Fn(usize, &GroupQuota) -> u64| {
+    let allocate_shares = |share_for: &dyn Fn(usize, &GroupQuota) -> u64| {
         Step::Allocate(
             group_quotas
                 .iter()
@@ -81,7 +81,7 @@ pub(super) fn next_step(
                 (unallocated_quota - shortfall) / group_count,
                 (unallocated_quota - shortfall) % group_count,
             );
-            allocate(&|index, group_quota| {
+            allocate_shares(&|index, group_quota| {
                 capacity(group_quota)
                     + extra_per_group
                     + if index == group_index {
@@ -99,10 +99,10 @@ pub(super) fn next_step(
         {
             Step::Settled
         }
-        None if unused_quota == 0 => allocate(&|_, _| 0),
+        None if unused_quota == 0 => allocate_shares(&|_, _| 0),
         _ => {
             let extra_per_group = (unused_quota - amount) / group_count;
-            allocate(&|index, group_quota| {
+            allocate_shares(&|index, group_quota| {
                 let desired_share = group_quota.used
                     + extra_per_group
                     + if index == group_index { amount } else { 0 };
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(
             run_until_settled(Some(100), &mut group_quotas, (2, 90)),
             (2, true),
-            "the other groups' shares are lowered first"
+            "expected two steps, because the other groups' shares must be lowered first"
         );
         assert_eq!(
             group_quotas.map(|part| part.share),
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(
             run_until_settled(Some(200), &mut group_quotas, (0, 20)),
             (1, true),
-            "added quota is allocated in one step"
+            "a raised quota should be allocated in one step"
         );
         assert_eq!(
             run_until_settled(None, &mut group_quotas, (0, u64::MAX)),
@@ -239,37 +239,37 @@ mod tests {
     proptest! {
         #[test]
         fn total_usage_never_exceeds_quota(events in events()) {
-            let (mut quota, mut parts) = (100, [GroupQuota::default(); 3]);
-            run_until_settled(Some(quota), &mut parts, (0, 0));
+            let (mut quota, mut quotas_by_group) = (100, [GroupQuota::default(); 3]);
+            run_until_settled(Some(quota), &mut quotas_by_group, (0, 0));
             for event in events {
-                let used_before = sum(parts.iter().map(|part| part.used));
+                let used_before = sum(quotas_by_group.iter().map(|part| part.used));
                 match event {
-                    Event::Store(group, bytes) => store(&mut parts, group, bytes),
-                    Event::Remove(group, bytes) => parts[group].used = parts[group].used.saturating_sub(bytes),
+                    Event::Store(group, bytes) => store(&mut quotas_by_group, group, bytes),
+                    Event::Remove(group, bytes) => quotas_by_group[group].used = quotas_by_group[group].used.saturating_sub(bytes),
                     Event::SetQuota(new_quota) => {
                         quota = new_quota;
-                        run_until_settled(Some(quota), &mut parts, (0, 0));
+                        run_until_settled(Some(quota), &mut quotas_by_group, (0, 0));
                     }
-                    Event::Allocate(group, need, concurrent_writes) => {
+                    Event::Allocate(group, needed_bytes, concurrent_writes) => {
                         for (writing_group, bytes) in concurrent_writes {
-                            let snapshot = parts;
-                            store(&mut parts, writing_group, bytes);
-                            if let Step::Allocate(shares) = next_step(Some(quota), &snapshot, (group, need)) {
-                                parts.iter_mut().zip(shares).for_each(|(part, share)| part.share = share);
+                            let snapshot = quotas_by_group;
+                            store(&mut quotas_by_group, writing_group, bytes);
+                            if let Step::Allocate(shares) = next_step(Some(quota), &snapshot, (group, needed_bytes)) {
+                                quotas_by_group.iter_mut().zip(shares).for_each(|(part, share)| part.share = share);
                             }
                         }
-                        let used = sum(parts.iter().map(|part| part.used));
-                        let (_, has_capacity) = run_until_settled(Some(quota), &mut parts, (group, need));
-                        prop_assert_eq!(has_capacity, need == 0 || used + need <= quota);
-                        if has_capacity && need > 0 {
-                            store(&mut parts, group, need);
-                            prop_assert_eq!(sum(parts.iter().map(|part| part.used)), used + need);
+                        let used = sum(quotas_by_group.iter().map(|part| part.used));
+                        let (_, has_capacity) = run_until_settled(Some(quota), &mut quotas_by_group, (group, needed_bytes));
+                        prop_assert_eq!(has_capacity, needed_bytes == 0 || used + needed_bytes <= quota);
+                        if has_capacity && needed_bytes > 0 {
+                            store(&mut quotas_by_group, group, needed_bytes);
+                            prop_assert_eq!(sum(quotas_by_group.iter().map(|part| part.used)), used + needed_bytes);
                         }
                     }
                 }
-                let used = sum(parts.iter().map(|part| part.used));
-                prop_assert!(used <= quota.max(used_before), "{} of {}: {:?}", used, quota, parts);
-                prop_assert!(sum(parts.iter().map(capacity)) <= quota.max(used), "{:?}", parts);
+                let used = sum(quotas_by_group.iter().map(|part| part.used));
+                prop_assert!(used <= quota.max(used_before), "{} of {}: {:?}", used, quota, quotas_by_group);
+                prop_assert!(sum(quotas_by_group.iter().map(capacity)) <= quota.max(used), "{:?}", quotas_by_group);
             }
         }
     }
