@@ -62,7 +62,7 @@ pub(super) mod tag {
     pub(in crate::state) const TRIM: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_AT: u8 = 23;
-    /// Groups 1..n: the `Census` of stripe shapes.
+    /// Groups 1..n: the counts of stripes by shape (`ShapeCounter`).
     pub(in crate::state) const SHAPES: u8 = 24;
     /// Groups 1..n: row kind, bucket, … → a row of the replication queue.
     pub(in crate::state) const REPLICATION: u8 = 29;

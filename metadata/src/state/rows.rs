@@ -12,15 +12,15 @@ use tenfour_types::{
 
 use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
-/// Format version of all rows; part of the on-disk format. `Manifest` and `StripeRow` rows are
-/// encoded exactly as by their own codecs.
+/// Format version of all rows; part of the on-disk format. For `Manifest` and `StripeRow`, the row
+/// encoding is identical to the type's own wire encoding.
 const ROW_VERSION: u8 = 1;
 /// Format version of a row that has attributes before its manifest. Part of the on-disk format from
 /// cluster feature level 3 on.
-const ATTRIBUTES_VERSION: u8 = 2;
-/// Number of zero bytes appended to attributes that an older release stored without the newer
-/// trailing fields. The padding makes the missing fields decode as empty.
-const ATTRIBUTES_PADDING_MAX: usize = 64;
+const ROW_WITH_ATTRIBUTES_VERSION: u8 = 2;
+/// Attributes stored by an older release lack the newer trailing fields. Before decoding them, this
+/// many zero bytes are appended, so that the missing fields decode as empty.
+const ATTRIBUTES_PADDING_BYTES: usize = 64;
 
 /// The header row of a metadata group other than group 0. Every command reads this row, so it is
 /// kept small.
@@ -33,7 +33,8 @@ pub(super) struct GroupHead {
     pub(super) last_fence: u64,
     /// Map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// The slot moves of all epochs after this one are still stored.
+    /// The oldest map epoch that a commit may be based on. The slot moves of all later epochs are
+    /// still stored.
     #[serde(rename = "moves_kept_after")]
     pub(super) oldest_accepted_epoch: Epoch,
     /// The newest epoch in which a slot moved.
@@ -47,7 +48,7 @@ pub(super) struct GroupHead {
 /// The state of a lease in a metadata group other than group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseRow {
-    /// The number of the fence that ended the lease.
+    /// The number of the fence that ended the lease; `None` while the lease is live.
     pub(super) ended_by_fence: Option<u64>,
     /// The progress last reported by the lease's gateway.
     pub(super) watermark: Watermark,
@@ -62,7 +63,7 @@ pub(super) enum BucketFence {
     Removed,
 }
 
-/// An upload in progress.
+/// A multipart upload in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct UploadRow {
     pub(super) created_ms: u64,
@@ -88,8 +89,8 @@ pub(super) struct CompletedVersionRow {
 /// A version that was replaced or deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
-    /// Log index of the replacement. Once the release floor reaches this index, the row counts as
-    /// deleted, because its data may be partly freed.
+    /// Log index of the overwrite or delete. Once the release floor reaches this index, the row
+    /// counts as deleted, because the version's data may already be partly freed.
     pub(super) replaced_at_index: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
@@ -176,8 +177,11 @@ impl VersionRow {
             return encode(&self.manifest);
         }
         let attribute_bytes = postcard::to_stdvec(&self.attributes).map_err(encode_error)?;
-        postcard::to_extend(&(attribute_bytes, &self.manifest), vec![ATTRIBUTES_VERSION])
-            .map_err(encode_error)
+        postcard::to_extend(
+            &(attribute_bytes, &self.manifest),
+            vec![ROW_WITH_ATTRIBUTES_VERSION],
+        )
+        .map_err(encode_error)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, TableError> {
@@ -217,13 +221,13 @@ impl VersionRow {
 fn split_version_row(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
     match bytes.split_first() {
         Some((&ROW_VERSION, manifest_bytes)) => Ok((Attributes::default(), manifest_bytes)),
-        Some((&ATTRIBUTES_VERSION, rest)) => {
+        Some((&ROW_WITH_ATTRIBUTES_VERSION, rest)) => {
             let (attribute_bytes, manifest_bytes): (&[u8], _) =
                 postcard::take_from_bytes(rest).map_err(|_| decode_error::<Attributes>())?;
             let decode_result =
                 postcard::take_from_bytes(attribute_bytes).map(|(attributes, _)| attributes);
             let attributes = decode_result.or_else(|_| {
-                let padded_bytes = [attribute_bytes, &[0; ATTRIBUTES_PADDING_MAX]].concat();
+                let padded_bytes = [attribute_bytes, &[0; ATTRIBUTES_PADDING_BYTES]].concat();
                 postcard::take_from_bytes(&padded_bytes).map(|(attributes, _)| attributes)
             });
             Ok((

@@ -4,11 +4,11 @@
 //! Slots move immediately when their disk is lost (poisoned, or its node marked out). Moves caused
 //! by adding or draining nodes, or by changes of weights and racks, happen in steps
 //! (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot
-//! counts as repaired only when repair reports completion for the epoch of the move or a later
-//! epoch.
+//! counts as repaired only after a repair that used the map of the move, or a later map, has
+//! completed.
 //!
-//! At the first feature level, every change moves all slots at once. Replicas of older releases do
-//! that, and all replicas must compute the same map.
+//! At feature level 1, all slot moves that a change requires happen at once. Replicas of older
+//! releases behave that way, and all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -32,9 +32,8 @@ pub(super) fn supports_gradual_moves(txn: &ClusterTxn<'_>) -> Result<bool, Table
     Ok(cluster_level(txn.table)? > Level::FIRST)
 }
 
-/// Returns the placement groups with the slots of lost disks reassigned. At the first feature
-/// level, it instead rebalances all slots if `needs_rebalance` is set, and changes nothing if it is
-/// not.
+/// Returns the placement groups with the slots of lost disks reassigned. At feature level 1,
+/// returns fully rebalanced groups if `needs_rebalance` is set, and the unchanged groups otherwise.
 pub(super) fn plan_groups(
     txn: &ClusterTxn<'_>,
     map: &ClusterMap,
@@ -49,12 +48,12 @@ pub(super) fn plan_groups(
 
 /// Records that repair found all shards of these slots on `disk`, the slots' assigned disk.
 pub(super) fn mark_slots_repaired(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     disk: DiskId,
     epoch: Epoch,
     slots: &[(PlacementGroupId, ShardIndex)],
 ) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     for &(group, index) in slots {
         let slot = map
@@ -65,26 +64,26 @@ pub(super) fn mark_slots_repaired(
             continue;
         };
         let key = keys::slot_moved(group, index);
-        let moved_epoch: Option<Epoch> = rows::get(cluster.table, Space::State, &key)?;
-        if moved_epoch.is_none_or(|moved_epoch| moved_epoch <= epoch) {
+        let move_epoch: Option<Epoch> = rows::get(txn.table, Space::State, &key)?;
+        if move_epoch.is_none_or(|move_epoch| move_epoch <= epoch) {
             slot.sources.clear();
-            cluster.table.remove(Space::State, &key);
+            txn.table.remove(Space::State, &key);
         }
     }
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
 pub(super) fn build_groups(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     requested_count: Option<u32>,
 ) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+    let old_map = load(txn.table)?;
     if !old_map.groups.is_empty() {
         return Ok(Err(ClusterRejection::PlacementGroupsExist));
     }
     // The count is limited because every gateway and node holds the whole map.
-    let max_groups = group_count_max(cluster_level(cluster.table)?);
-    if requested_count.is_some_and(|count| !(1..=max_groups).contains(&(count as usize))) {
+    let max_group_count = group_count_max(cluster_level(txn.table)?);
+    if requested_count.is_some_and(|count| !(1..=max_group_count).contains(&(count as usize))) {
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
     let mut map = old_map.clone();
@@ -92,46 +91,49 @@ pub(super) fn build_groups(
         || default_group_count(map.disks.len()),
         |count| count as usize,
     );
-    map.node_losses = node_losses_at(cluster.level, &map);
+    map.node_losses = effective_node_losses(txn.level, &map);
     map.groups = plan(&map, group_count);
     if map.groups.is_empty() {
         return Ok(Err(ClusterRejection::NoDisks));
     }
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
-/// Returns the map's `node_losses` for a feature level: the default, once stripes may be shortened.
-fn node_losses_at(level: Level, map: &ClusterMap) -> u8 {
+/// Returns the number of node losses that stripes must survive. This is the map's value, or the
+/// default if that value is unset (0) and `level` allows shortened stripes.
+fn effective_node_losses(level: Level, map: &ClusterMap) -> u8 {
     match map.node_losses {
         0 if level >= SHORTENED_STRIPES => NODE_LOSSES_DEFAULT,
         node_losses => node_losses,
     }
 }
 
-/// Lets an existing cluster shorten its stripes, if its new feature level allows that.
-pub(super) fn apply_level(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+/// Called after the feature level is raised. Enables shortened stripes in an existing cluster, if
+/// the new level allows them.
+pub(super) fn apply_level(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     if !map.groups.is_empty() {
-        map.node_losses = node_losses_at(cluster.level, &map);
+        map.node_losses = effective_node_losses(txn.level, &map);
     }
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
-/// Changes the shape of new stripes. The balancer then rearranges the placement groups for it.
+/// Sets the number of node losses that stripes must survive, which determines the shape of new
+/// stripes. The balancer then rearranges the placement groups for that shape.
 pub(super) fn set_node_losses(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     node_losses: u8,
 ) -> Result<ClusterReply, TableError> {
-    if cluster.level < SHORTENED_STRIPES || !(1..=NODE_LOSSES_MAX).contains(&node_losses) {
+    if txn.level < SHORTENED_STRIPES || !(1..=NODE_LOSSES_MAX).contains(&node_losses) {
         return Ok(Err(ClusterRejection::InvalidNodeLosses));
     }
-    let old_map = load(cluster.table)?;
+    let old_map = load(txn.table)?;
     let map = ClusterMap {
         node_losses,
         ..old_map.clone()
     };
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
 /// Stores `new_map` under a new epoch, unless nothing changed, and notifies the other metadata

@@ -3,7 +3,7 @@
 //!
 //! A change that affects the other metadata groups appends *fences*: consecutively numbered records
 //! that each of those groups commits in order. The server withholds the reply until every group has
-//! committed the change's fences. A caller that has the reply may therefore rely on the change in
+//! committed the change's fences. Once a caller has the reply, the change is therefore in effect in
 //! every group.
 
 mod backups;
@@ -59,7 +59,7 @@ const RECORDED_REPLIES_MAX: u64 = 4096;
 pub struct ClusterOutcome {
     pub reply: ClusterReply,
     /// The reply must be held back until every other metadata group has committed all fences up to
-    /// this number; 0 for none.
+    /// this number. 0 means that the reply need not wait.
     pub awaited_fence: u64,
 }
 
@@ -112,7 +112,8 @@ pub struct ClusterOverview {
     pub committed_fences: Vec<(MetaGroupId, u64)>,
     /// Identifies this metadata state, so that nodes can detect a reset or restore.
     pub state_mark: Option<StateMark>,
-    /// The feature level, which determines what may be sent and stored.
+    /// The cluster feature level, which determines the message and storage formats that may be
+    /// used.
     pub level: Level,
     /// Number of the last scrub request; 0 if there has been none.
     pub last_scrub_request: u64,
@@ -178,7 +179,7 @@ struct ClusterTxn<'a> {
     counters: Counters,
     awaited_fence: u64,
     level: Level,
-    /// Keys of the config entries written since the last config version.
+    /// Keys of the config entries written since the config version was last incremented.
     changed_keys: BTreeSet<ConfigKey>,
 }
 
@@ -367,13 +368,14 @@ impl<'a> ClusterTxn<'a> {
             }
             if ClusterIdentity::load(self.table)?.is_some() {
                 self.bump_config_version()?;
-                let _epoch = map::apply_level(self)?;
+                let _map_reply = map::apply_level(self)?;
             }
         }
         Ok(Ok(ClusterSuccess::Done))
     }
 
-    /// Requests a scrub. Needs no fence: nodes learn of it from heartbeat responses.
+    /// Requests a scrub. No fence is needed, because nodes learn of the request from heartbeat
+    /// responses.
     fn request_scrub(&mut self) -> Result<ClusterReply, TableError> {
         let request_number = last_scrub_request(self.table)? + 1;
         rows::put(
@@ -397,7 +399,7 @@ impl<'a> ClusterTxn<'a> {
         Ok(Ok(ClusterSuccess::Lease(lease)))
     }
 
-    /// Returns the holder's live leases. An empty holder name matches none.
+    /// Returns the holder's live leases. Returns no leases for an empty holder name.
     fn leases_held_by(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
         let mut leases = Vec::new();
         if !holder.is_empty() {
@@ -440,7 +442,7 @@ impl<'a> ClusterTxn<'a> {
         self.append_fence(&Fence::Config(self.counters.config))
     }
 
-    /// Appends a fence; the reply waits for it.
+    /// Appends a fence. The command's reply is held back until all groups have committed the fence.
     fn append_fence(&mut self, fence: &Fence) -> Result<(), TableError> {
         self.counters.fence += 1;
         self.awaited_fence = self.counters.fence;
@@ -452,7 +454,8 @@ impl<'a> ClusterTxn<'a> {
         )
     }
 
-    /// Records a reply, and evicts the oldest beyond `RECORDED_REPLIES_MAX`.
+    /// Records a reply for deduplication. Evicts the oldest reply if more than
+    /// `RECORDED_REPLIES_MAX` are stored.
     fn record_reply(&mut self, id: CommandId, outcome: &ClusterOutcome) -> Result<(), TableError> {
         let reply_number = self.counters.replies;
         self.counters.replies += 1;
@@ -527,7 +530,7 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
     })
 }
 
-/// Parses the number in a row's key.
+/// Parses the big-endian `u64` that follows the tag byte in a row's key.
 fn parse_key_number(key: &[u8]) -> Result<u64, TableError> {
     let number = key
         .get(1..)

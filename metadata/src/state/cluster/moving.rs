@@ -1,5 +1,5 @@
-//! Moves of a metadata group between replicas. Only one group moves at a time, and never one that
-//! is being split.
+//! Moves of a metadata group between replicas. Only one group moves at a time, and a group cannot
+//! move while it is being split.
 
 use super::locations::{locations, save};
 use super::{ClusterTxn, splitting};

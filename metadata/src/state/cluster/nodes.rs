@@ -9,8 +9,8 @@ use tenfour_types::{DiskId, NodeId};
 
 /// Registers a node and its disks. A node that is out stays out until an operator brings it back. A
 /// poisoned (failed) disk stays poisoned permanently, but the node's other disks are still
-/// registered. Once the cluster has placement groups, new disks wait for admission, unless they
-/// replace lost disks.
+/// registered. Once the cluster has placement groups, new disks get no slots until they are
+/// admitted, unless they replace lost disks.
 pub(super) fn register(
     txn: &mut ClusterTxn<'_>,
     node_id: NodeId,
@@ -86,15 +86,15 @@ pub(super) fn set_node_state(
         return Ok(Err(ClusterRejection::NoSuchNode));
     };
     let previous_state = std::mem::replace(&mut node.state, state);
-    let is_returning = previous_state == NodeState::Out && state != NodeState::Out;
-    map.groups = if is_returning && supports_gradual_moves(txn)? {
+    let is_back_in_service = previous_state == NodeState::Out && state != NodeState::Out;
+    map.groups = if is_back_in_service && supports_gradual_moves(txn)? {
         growth::reopen_nodes(txn, &old_map, &[node_id])?;
         return_slots(&map, node_id)
     } else {
         plan_groups(
             txn,
             &map,
-            previous_state != state && (is_returning || state == NodeState::Out),
+            previous_state != state && (is_back_in_service || state == NodeState::Out),
         )?
     };
     publish(txn, &old_map, map)

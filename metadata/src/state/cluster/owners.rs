@@ -1,5 +1,6 @@
-//! Tracks each owner's bucket count and total size of bucket settings, in order to enforce their
-//! limits. Tracked from feature level [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on.
+//! Tracks each owner's bucket count and total size of bucket settings, in order to enforce the
+//! per-owner limits. These totals are maintained from feature level
+//! [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};

@@ -11,7 +11,8 @@ use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 use tenfour_types::{DiskId, NodeId};
 
-/// Lower ids are reserved for operators to choose.
+/// The lowest automatically assigned disk id. Lower ids are reserved for ids that operators
+/// configure.
 pub(super) const FIRST_ASSIGNED_ID: DiskId = DiskId(1_000_000);
 
 /// Returns the id for the replacement of a lost disk, allocating one if needed.
@@ -24,14 +25,16 @@ pub(super) fn assign_replacement_id(
     if map.node_of(lost_disk) != Some(node) {
         return Ok(Err(ClusterRejection::DiskRejected(lost_disk)));
     }
-    let mut last_id = lost_disk;
-    while let Some(next_id) =
-        rows::get::<DiskId>(txn.table, Space::State, &keys::replaced_disk(last_id))?
-    {
+    let mut newest_disk_in_chain = lost_disk;
+    while let Some(next_id) = rows::get::<DiskId>(
+        txn.table,
+        Space::State,
+        &keys::replaced_disk(newest_disk_in_chain),
+    )? {
         if !map.disks.contains_key(&next_id) {
             return Ok(Ok(ClusterSuccess::Disk(next_id)));
         }
-        last_id = next_id;
+        newest_disk_in_chain = next_id;
     }
     let mut next_id = FIRST_ASSIGNED_ID;
     for_each_row(txn.table, tag::REPLACED_DISK, |_, assigned_id: DiskId| {
@@ -44,7 +47,7 @@ pub(super) fn assign_replacement_id(
     rows::put(
         txn.table,
         Space::State,
-        keys::replaced_disk(last_id),
+        keys::replaced_disk(newest_disk_in_chain),
         &next_id,
     )?;
     Ok(Ok(ClusterSuccess::Disk(next_id)))

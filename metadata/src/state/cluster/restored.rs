@@ -2,10 +2,10 @@
 //! last surviving replica, so that no id is allocated twice.
 //!
 //! The cluster kept running after the restored state was saved. It created leases, epochs, versions
-//! and disks that the restored state lacks. Their numbers still appear in records on disk, and
-//! possibly in running processes. All counters therefore skip far past any value that may have been
-//! used, and all leases are ended. These changes propagate as ordinary fences, so the other
-//! metadata groups need no special handling.
+//! and disks that the restored state lacks. Their ids still appear in records on disk, and possibly
+//! in running processes. All counters therefore skip far past any value that may have been used,
+//! and all leases are ended. These changes propagate as ordinary fences, so the other metadata
+//! groups need no special handling.
 
 use super::{
     ClusterTxn, backups, for_each_row, last_scrub_request, locations, map, parse_key_number,
@@ -26,14 +26,16 @@ const ID_GAP: u64 = 1 << 32;
 /// multiplied by this rate. If the same state is restored twice, the second restore thus starts
 /// above all ids allocated after the first.
 const IDS_PER_SECOND: u64 = 1 << 16;
-/// Gap for lease ids. Smaller than `ID_GAP`, because stripe ids store only 48 bits of a lease id.
+/// Amount by which lease ids skip ahead. Smaller than `ID_GAP`, because stripe ids store only 48
+/// bits of a lease id.
 const LEASE_GAP: u64 = 1 << 24;
 
-/// Gap for backup numbers. Small, because backups are minutes apart and operators read the numbers.
+/// Amount by which backup numbers skip ahead. It is small, because backups are minutes apart and
+/// the numbers should stay readable for operators.
 const BACKUP_GAP: u64 = 1000;
 
-/// Prepares restored tables for use. `backup` is the backup they came from, or `None` if they came
-/// from a replica. `now_s` is in seconds since the Unix epoch.
+/// Prepares restored tables for use. `backup` is the backup that the tables were loaded from, or
+/// `None` if the source was a surviving replica. `now_s` is in seconds since the Unix epoch.
 pub fn prepare_restored_state(
     table: &mut dyn TableMut,
     used_ids: &UsedIds,
@@ -61,7 +63,7 @@ pub fn prepare_restored_state(
     )?;
 
     // Remove the state mark, so that nodes detect the restore. The nodes then delete no shards
-    // based on this state until an operator confirms it.
+    // based on this state until an operator confirms that the state is correct.
     table.remove(Space::State, &keys::state(tag::STATE_MARK));
     let mut txn = ClusterTxn::load(table)?;
     let mut leases = Vec::new();
@@ -72,8 +74,9 @@ pub fn prepare_restored_state(
     for lease in leases {
         txn.remove_lease(lease)?;
     }
-    // The copies made for a split in progress were lost with the replicas.
-    let _nothing_to_cancel = splitting::cancel(&mut txn)?;
+    // Cancel any split that is still copying, because its copies were lost with the replicas. A
+    // rejection only means that there is no such split.
+    let _cancel_reply = splitting::cancel(&mut txn)?;
     locations::reset(&mut txn);
     let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_GAP;
     txn.counters.lease = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND));
@@ -101,11 +104,11 @@ pub fn prepare_restored_state(
 }
 
 /// Records disk replacements made since the backup. The restored map has the lost disk but not its
-/// replacement. With this record, the lost disk is poisoned and its slots move once the replacement
-/// registers.
+/// replacement. When the replacement registers, this record causes the lost disk to be poisoned and
+/// its slots to move.
 ///
-/// A pair is recorded only if its node has exactly one missing disk and one new disk, because a
-/// missing disk may only be temporarily absent.
+/// A replacement is recorded only if the node has exactly one missing disk and one new disk.
+/// Otherwise the pairing is ambiguous, because a missing disk may just be temporarily absent.
 fn record_replacements(
     txn: &mut ClusterTxn<'_>,
     present_disks: &[(NodeId, DiskId)],
@@ -120,8 +123,13 @@ fn record_replacements(
         .collect();
     for node in nodes {
         let is_missing = |id: &DiskId| !present_ids.contains(id) && !replaced_disks.contains(id);
-        let is_lost = |id: &DiskId| map.node_of(*id) == Some(node) && is_missing(id);
-        let lost_disks: Vec<DiskId> = map.disks.keys().copied().filter(is_lost).collect();
+        let is_missing_on_node = |id: &DiskId| map.node_of(*id) == Some(node) && is_missing(id);
+        let lost_disks: Vec<DiskId> = map
+            .disks
+            .keys()
+            .copied()
+            .filter(is_missing_on_node)
+            .collect();
         let is_new =
             |id: &DiskId| *id >= replaced::FIRST_ASSIGNED_ID && !map.disks.contains_key(id);
         let new_disks = present_disks

@@ -13,9 +13,10 @@ use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// Maximum total size of all bucket, user and settings rows below feature level 4. This is a
-/// backstop: the leader enforces a lower limit, but its check does not count commands in flight.
-const CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
+/// Maximum total size of all bucket, user and settings rows while the feature level is below 4,
+/// where the config must fit in one message. This is a backstop: the leader enforces a lower limit,
+/// but its check does not count commands in flight.
+const UNPAGED_CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {
     Ok(rows::get(
@@ -26,7 +27,7 @@ pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings
     .unwrap_or_default())
 }
 
-/// Stores a bucket's settings. Default settings have no row.
+/// Stores a bucket's settings. If the settings are the defaults, the row is removed instead.
 pub(super) fn save(
     txn: &mut ClusterTxn<'_>,
     bucket: BucketId,
@@ -44,7 +45,7 @@ pub(super) fn check(
     old_settings: Option<&BucketSettings>,
     new_settings: &BucketSettings,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
-    if !txn.tracks_config_entries() && documents_bytes(new_settings) > SETTING_BYTES_MAX {
+    if !txn.tracks_config_entries() && total_document_bytes(new_settings) > SETTING_BYTES_MAX {
         return Ok(Err(ClusterRejection::SettingTooLong));
     }
     if new_settings.object_lock.is_some() && new_settings.versioning != Versioning::Enabled {
@@ -53,7 +54,8 @@ pub(super) fn check(
     if !txn.tracks_config_entries() {
         let is_within_limit = fits_in_message(
             txn.table,
-            documents_bytes(new_settings).saturating_sub(old_settings.map_or(0, documents_bytes)),
+            total_document_bytes(new_settings)
+                .saturating_sub(old_settings.map_or(0, total_document_bytes)),
         )?;
         return Ok(if is_within_limit {
             Ok(())
@@ -72,7 +74,7 @@ pub(super) fn check(
     )
 }
 
-fn documents_bytes(settings: &BucketSettings) -> usize {
+fn total_document_bytes(settings: &BucketSettings) -> usize {
     settings
         .documents
         .iter()
@@ -97,7 +99,7 @@ pub(super) fn fits_in_message(table: &dyn Table, added_bytes: usize) -> Result<b
             Ok(ScanControl::Continue)
         })?;
     }
-    Ok(total_bytes <= CONFIG_BYTES_MAX)
+    Ok(total_bytes <= UNPAGED_CONFIG_BYTES_MAX)
 }
 
 /// Changes the settings of an existing bucket.

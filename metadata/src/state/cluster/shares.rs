@@ -45,7 +45,7 @@ pub(super) fn allocate(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Deletes the revision of a removed bucket.
+/// Deletes the quota distribution revision of a removed bucket.
 pub(super) fn remove(txn: &mut ClusterTxn<'_>, bucket: BucketId) {
     txn.table.remove(
         Space::State,

@@ -2,8 +2,8 @@
 //!
 //! One group is split at a time. While the replicas copy that group, the assignment is unchanged
 //! and the split can be cancelled. A single command then assigns half of the group's key slots to
-//! the new group. It takes effect through a fence, which every group commits in order with all
-//! other fences.
+//! the new group. The new assignment takes effect through a fence, which every group commits in
+//! order with all other fences.
 
 use super::{ClusterIdentity, ClusterTxn, locations};
 use crate::state::keys::{self, tag};
@@ -30,9 +30,9 @@ struct SlotAssignment {
 struct SplitRow {
     parent: MetaGroupId,
     child: MetaGroupId,
-    /// The slots that move to the child, sorted.
+    /// The key slots that move to the child, sorted.
     slots: Vec<u16>,
-    /// Replicas whose copy has caught up and is following the parent.
+    /// Replicas whose copy of the parent group has caught up, and keeps applying the parent's log.
     replicas_with_copy: BTreeSet<u64>,
     /// Number of the fence that divided the keys between parent and child; `None` until then.
     split_fence: Option<u64>,
@@ -100,8 +100,8 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
         rows::get(table, Space::State, &keys::fence_done(child))?;
     let phase = match split_fence {
         None => SplitPhase::Copying,
-        // The child has committed a fence after the split fence, so a majority of its replicas have
-        // its complete initial state.
+        // The child has committed a fence after the split fence. This proves that a majority of its
+        // replicas have the child's complete initial state.
         Some(_) if child_committed_fence > split_fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
@@ -123,9 +123,9 @@ pub(super) fn start(
     if let Some(row) = current_split(txn.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
     }
-    let (total_groups, SlotAssignment { slots, .. }) =
+    let (current_group_count, SlotAssignment { slots, .. }) =
         (group_count(txn.table)?, slot_assignment(txn.table)?);
-    if total_groups >= INDEX_GROUPS_MAX {
+    if current_group_count >= INDEX_GROUPS_MAX {
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
     let parent_slots = (0..)
@@ -139,7 +139,7 @@ pub(super) fn start(
     if locations::is_moving(txn.table, parent)? {
         return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
-    let child = MetaGroupId(total_groups + 1);
+    let child = MetaGroupId(current_group_count + 1);
     txn.append_fence(&Fence::SplitStarted {
         parent,
         child,
@@ -155,7 +155,7 @@ pub(super) fn start(
     Ok(save(txn, &row)?.map(|_| ClusterSuccess::Group(child)))
 }
 
-/// Records whether a replica has its copy of the group.
+/// Records whether a replica has an up-to-date copy of the group being split.
 pub(super) fn set_has_copy(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
@@ -181,15 +181,16 @@ fn cancellable_split(
     Ok(current_split(table)?.filter(|row| row.child == child && row.split_fence.is_none()))
 }
 
-/// Assigns the split's slots to the child.
+/// Transfers half of the parent's key slots to the child.
 pub(super) fn divide(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     voters: &BTreeSet<u64>,
 ) -> Result<ClusterReply, TableError> {
     // Recheck the voters: one may have lost its copy since the command was proposed.
-    let is_ready = |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.replicas_with_copy);
-    let Some(mut row) = cancellable_split(txn.table, child)?.filter(is_ready) else {
+    let all_voters_have_copy =
+        |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.replicas_with_copy);
+    let Some(mut row) = cancellable_split(txn.table, child)?.filter(all_voters_have_copy) else {
         return Ok(Ok(ClusterSuccess::Done));
     };
     let mut assignment = slot_assignment(txn.table)?;
@@ -224,7 +225,7 @@ pub(super) fn divide(
     save(txn, &row)
 }
 
-/// Ends the split, once neither group has rows for the other's keys.
+/// Ends the split, once parent and child have each deleted the rows of the other's keys.
 pub(super) fn finish(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
@@ -246,8 +247,8 @@ pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableErro
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Sets the object count above which a group is split automatically. 0 disables this; `None`
-/// restores the default.
+/// Sets the object count above which a group is split automatically. 0 disables automatic splits;
+/// `None` restores the default.
 pub(super) fn set_split_threshold(
     txn: &mut ClusterTxn<'_>,
     objects_max: Option<u64>,

@@ -1,4 +1,4 @@
-//! Users, each identified by its access key.
+//! Creates, updates and removes users. A user is identified by its access key.
 
 use super::{ClusterTxn, buckets, for_each_row, identities, owners};
 use crate::state::keys::{self, tag};

@@ -1,4 +1,4 @@
-//! Preconditions on the existing object for conditional commands.
+//! Evaluates the preconditions of conditional commands against the existing object.
 
 use crate::state::rows::ManifestHead;
 use tenfour_metadata_client::api::index::{IndexRejection, Precondition};
@@ -16,12 +16,8 @@ pub(super) fn check_precondition(
             return Err(IndexRejection::NoSuchKey);
         }
         (Precondition::Absent, Some(_)) | (Precondition::Version(_), None) => false,
-        (Precondition::Match(etags), Some(manifest_header)) => {
-            etags.contains(&manifest_header.etag)
-        }
-        (Precondition::Version(version), Some(manifest_header)) => {
-            manifest_header.version == *version
-        }
+        (Precondition::Match(etags), Some(manifest_head)) => etags.contains(&manifest_head.etag),
+        (Precondition::Version(version), Some(manifest_head)) => manifest_head.version == *version,
     };
     if is_satisfied {
         Ok(())

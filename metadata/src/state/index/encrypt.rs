@@ -1,8 +1,9 @@
-//! Switches a plaintext version to an encrypted copy of its data.
+//! Switches a plaintext object version to an encrypted copy of its data.
 //!
 //! Unlike repacking, encryption gives the manifest a new `version` and retires the old manifest, as
 //! an overwrite does. Readers look up segments by `version`, so a reader that opened the plaintext
-//! is never directed to ciphertext. That field is internal: the S3 version id does not change.
+//! is never directed to ciphertext. The manifest's `version` is internal; the S3 version id does
+//! not change.
 
 use super::query::part_row;
 use super::versions::{self, FoundVersion};
@@ -24,12 +25,13 @@ pub(super) fn encrypt(
     encrypted_copy: &EncryptedCopy,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, object)?);
-    let is_source = |FoundVersion { row, .. }: &FoundVersion| {
+    let is_plaintext_source = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == encrypted_copy.source
             && !row.attributes.is_marker
             && row.attributes.encryption.is_none()
     };
-    let Some(source_version) = versions::find(txn.table, object, Some(version))?.filter(is_source)
+    let Some(source_version) =
+        versions::find(txn.table, object, Some(version))?.filter(is_plaintext_source)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -83,7 +85,7 @@ fn split_by_part(
     parts: &[PartRef],
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut extents = extents.iter();
-    let take_extents = |part: &PartRef| {
+    let take_part_extents = |part: &PartRef| {
         let (mut part_extents, mut remaining_bytes) = (Vec::new(), part.bytes);
         while remaining_bytes > 0 {
             let extent = extents.next()?;
@@ -94,7 +96,7 @@ fn split_by_part(
     };
     parts
         .iter()
-        .map(take_extents)
+        .map(take_part_extents)
         .collect::<Option<_>>()
         .ok_or_else(|| malformed("an extent of the encrypted copy spans two parts"))
 }

@@ -1,5 +1,5 @@
 //! Outbox of event notifications. An event is written atomically with the change that causes it, so
-//! events are never lost and are in commit order.
+//! a crash cannot lose an event, and events are in commit order.
 //!
 //! Each event target has its own bounded backlog. If the backlog fills up, new events for that
 //! target are dropped and counted; other targets are unaffected.
@@ -18,7 +18,7 @@ use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
 /// Maximum number of pending events per target in one group.
 const BACKLOG_EVENTS_MAX: u64 = 100_000;
 /// Maximum number of events that one command removes.
-const REMOVE_BATCH_MAX: usize = 4096;
+const EVENTS_REMOVED_PER_COMMAND_MAX: usize = 4096;
 /// Maximum number of events per response.
 const PAGE_EVENTS_MAX: usize = 500;
 /// Maximum length of a stored error message, in characters.
@@ -41,7 +41,8 @@ impl EventOutbox {
     }
 }
 
-/// Queues an event about a version, or counts it as dropped if the backlog is full.
+/// Queues an event about an object version. If the target's backlog is full, counts the event as
+/// dropped instead.
 pub(super) fn enqueue(
     txn: &mut IndexTxn<'_>,
     notification: EventNotification,
@@ -79,12 +80,12 @@ pub(super) fn enqueue(
 }
 
 /// Removes a target's delivered or abandoned events with numbers below `end_number`. Removes at
-/// most `REMOVE_BATCH_MAX` events, and leaves the rest for the next call.
+/// most `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
 pub(super) fn remove_events(
     txn: &mut IndexTxn<'_>,
     target: &str,
     end_number: u64,
-    error: &str,
+    delivery_error: &str,
     dropped_numbers: &[u64],
 ) -> Result<IndexReply, TableError> {
     let mut outbox = EventOutbox::load(txn.table)?;
@@ -103,7 +104,7 @@ pub(super) fn remove_events(
         &start_key,
         &start_key,
         &mut |key, _| {
-            if key >= &end_key[..] || removed_keys.len() == REMOVE_BATCH_MAX {
+            if key >= &end_key[..] || removed_keys.len() == EVENTS_REMOVED_PER_COMMAND_MAX {
                 return Ok(ScanControl::Stop);
             }
             removed_keys.push(key.to_vec());
@@ -124,7 +125,7 @@ pub(super) fn remove_events(
     // Clear the error if the backlog is empty, since a slow gateway may report a failure for events
     // that another gateway has already delivered.
     let is_backlog_empty = backlog.pending == 0;
-    backlog.error = error
+    backlog.error = delivery_error
         .chars()
         .take(if is_backlog_empty { 0 } else { ERROR_CHARS_MAX })
         .collect();

@@ -1,5 +1,5 @@
 //! Applies fences (ordered changes from the cluster configuration group, group 0) and watermarks
-//! (progress reports from gateways). Both are monotonic.
+//! (progress reports from gateways). Neither ever moves the group's state backwards.
 
 use super::release::{advance_release_floor, queue_release};
 use super::{IndexTxn, lease_row, malformed, reject, slots, split, usage, versions};
@@ -14,8 +14,8 @@ use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 /// Maximum number of recorded replies that one watermark command deletes. The next watermark
 /// continues from there.
 const REPLIES_PRUNED_MAX: usize = 8192;
-/// Number of ended leases whose replies are kept, newest first. A stalled gateway whose lease ended
-/// earlier than those can no longer learn the outcome of its commands.
+/// Number of most recently ended leases whose replies are kept. A stalled gateway with an older
+/// ended lease can no longer learn the outcome of its commands.
 const ENDED_LEASES_MAX: usize = 64;
 /// Number of map epochs whose slot moves are kept, for commits that were prepared under an older
 /// map.
@@ -142,7 +142,7 @@ pub(super) fn advance_watermark(
             .commands_below
             .max(new_watermark.commands_below),
         stripes_below: old_watermark.stripes_below.max(new_watermark.stripes_below),
-        // No read can be ahead of the current log index.
+        // Cap the value, because no read can be ahead of the current log index.
         reads_below: old_watermark
             .reads_below
             .max(new_watermark.reads_below.min(txn.log_index)),
@@ -206,12 +206,12 @@ fn end_lease(txn: &mut IndexTxn<'_>, fence_number: u64, lease: LeaseId) -> Resul
         .filter_map(|(&lease, row)| Some((row.ended_by_fence?, lease)))
         .collect();
     ended_leases.sort_unstable();
-    // Only the newest `ENDED_LEASES_MAX` ended leases are kept. Queue for deletion the one that has
-    // just dropped out of that set; older ones were queued by earlier calls.
+    // Only the newest `ENDED_LEASES_MAX` ended leases are kept. One lease has just dropped out of
+    // that set, so queue it for deletion. Earlier calls have queued the older leases.
     if ended_leases.len() > ENDED_LEASES_MAX {
-        let expired_index = ended_leases.len() - ENDED_LEASES_MAX - 1;
+        let evicted_position = ended_leases.len() - ENDED_LEASES_MAX - 1;
         for &(_, lease) in ended_leases
-            .get(expired_index..=expired_index)
+            .get(evicted_position..=evicted_position)
             .unwrap_or_default()
         {
             let id = CommandId {

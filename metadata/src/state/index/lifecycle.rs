@@ -1,4 +1,5 @@
-//! Progress of the group's lifecycle scan, stored here so that another gateway can resume it.
+//! Progress of the group's lifecycle scan, stored in the group so that another gateway can resume
+//! the scan.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;

@@ -49,13 +49,14 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
                 let key = key.ok_or_else(|| {
                     TableError::Corrupt("a row of the objects table has an invalid key".into())
                 })?;
-                if let Some(rolled_up_prefix) = common_prefix(key, &request.prefix, delimiter) {
+                if let Some(matched_common_prefix) = common_prefix(key, &request.prefix, delimiter)
+                {
                     seek_key = Some(keys::prefix_end(keys::object(
                         request.bucket,
-                        rolled_up_prefix,
+                        matched_common_prefix,
                     )));
                     page.entries
-                        .push(ListEntry::CommonPrefix(rolled_up_prefix.to_owned()));
+                        .push(ListEntry::CommonPrefix(matched_common_prefix.to_owned()));
                     return Ok(ScanControl::Stop);
                 }
                 page.entries.push(list_entry(key, value)?);
@@ -69,15 +70,18 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
     }
 }
 
-/// Returns the page's start key: the prefix, or just past the last entry of the previous page. If
-/// `request.after` falls under a common prefix, all keys with that prefix are skipped, because the
-/// common prefix itself does not sort after `request.after`.
+/// Returns the row key at which the scan starts: the request's prefix for the first page, and
+/// otherwise the key just past the previous page's last entry. If `request.after` falls under a
+/// common prefix, all keys with that prefix are skipped, because the common prefix itself does not
+/// sort after `request.after`.
 fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
     let Some(start_after) = &request.after else {
         return key_prefix.to_vec();
     };
     let next_start_key = match common_prefix(start_after, &request.prefix, delimiter) {
-        Some(rolled_up_prefix) => keys::prefix_end(keys::object(request.bucket, rolled_up_prefix)),
+        Some(matched_common_prefix) => {
+            keys::prefix_end(keys::object(request.bucket, matched_common_prefix))
+        }
         None => {
             let mut next_key = keys::object(request.bucket, start_after);
             next_key.push(0);

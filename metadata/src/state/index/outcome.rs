@@ -1,9 +1,9 @@
 //! Reports the state of stripes, so that nodes can tell whether their shards are still needed.
 //!
 //! Invariant: [`StripeState::Garbage`] is final. A stripe is reported as garbage only if it has no
-//! row and can never be committed: either its lease has ended, or its number is below the lease's
-//! watermark (`stripes::check`). A stripe that is unknown to this metadata group is never reported
-//! as garbage.
+//! row and can never be committed. That is the case if its lease has ended, or if its number is
+//! below the lease's watermark (see `stripes::check`). A stripe that is unknown to this metadata
+//! group is never reported as garbage.
 //!
 //! After a split, each group's result covers only its own keys. A stripe is then garbage only if
 //! its original group and all of that group's descendants report it as garbage.
@@ -60,8 +60,8 @@ pub(super) fn state_without_row(
             StripeState::Garbage
         }
         Some(_) => StripeState::Undecided,
-        // Lease ids only increase. An unknown id below the newest one therefore belongs to a lease
-        // that has ended and been pruned.
+        // Lease ids only increase. An unknown lease id that is lower than the newest known id
+        // therefore belongs to a lease that has ended and been pruned.
         None if leases
             .last_key_value()
             .is_some_and(|(newest_lease, _)| stripe_id.lease < *newest_lease) =>

@@ -1,17 +1,17 @@
-//! Overrides. An override records where a shard is stored if that is not its home, the disk that
-//! its placement group assigns to it. This module lists the stripes that have overrides, and clears
-//! an override once repair has moved the shard home.
+//! Shard location overrides. A shard's *home* is the disk that its placement group assigns to it.
+//! If the shard is stored on another disk, an override records that disk. This module lists the
+//! stripes that have overrides, and clears an override once repair has moved the shard home.
 //!
-//! Invariant: a stripe has a marker row if and only if it has overrides, so these few stripes can
-//! be found without a full scan. (Rows written by an older release have no marker until they next
-//! change.)
+//! Invariant: a stripe has a marker key (`keys::overridden`) if and only if it has overrides, so
+//! these few stripes can be found without a full scan. (A stripe row written by an older release
+//! has no marker until the row next changes.)
 //!
 //! An override is cleared by compare-and-swap, under two conditions. First, the override must still
 //! be the one that repair saw. Second, the shard's slot must not have moved since the map epoch in
 //! the command, so that the shard's home is still the disk on which repair stored it.
 //!
 //! If the slot has moved, the override stays. Repair of the new home starts only after this
-//! metadata group has committed the move, so that repair will find the row.
+//! metadata group has committed the move, so that later repair will still find the override.
 
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -48,15 +48,16 @@ pub(super) fn clear(
         let Some(mut row): Option<StripeRow> = rows::get(txn.table, Space::Stripes, &key)? else {
             continue;
         };
-        let has_moved = || {
+        let has_slot_moved = || {
             stripes::slots_moved_since(txn.table, &txn.head, row.group, epoch)
                 .map(|moved_slots| moved_slots.contains_key(index))
         };
-        if row.override_for(*index) != Some(*disk) || has_moved()? {
+        if row.override_for(*index) != Some(*disk) || has_slot_moved()? {
             continue;
         }
         let old_row = row.clone();
-        row.overrides.retain(|entry| entry.index != *index);
+        row.overrides
+            .retain(|shard_override| shard_override.index != *index);
         secondary_index::update(txn.table, Some(&old_row), Some(&row))?;
         rows::put(txn.table, Space::Stripes, key.to_vec(), &row)?;
     }
@@ -91,7 +92,7 @@ pub(super) fn relocate_overrides(
         let matching_override = row
             .overrides
             .iter_mut()
-            .find(|entry| entry.index == *index && entry.disk == *disk);
+            .find(|shard_override| shard_override.index == *index && shard_override.disk == *disk);
         let Some(matching_override) = matching_override.filter(|_| !is_new_disk_closed) else {
             continue;
         };

@@ -1,11 +1,11 @@
 //! Deferred release of overwritten and deleted (*replaced*) data. Data that was replaced at a log
 //! index stays readable until all gateways have finished the reads that they started before that
-//! index. Then its parts and stripe bytes are freed. Gateways report the progress of their reads in
-//! watermark commands.
+//! index. The data's part rows and stripe space are then freed. Gateways report the progress of
+//! their reads in watermark commands.
 //!
-//! Each command does a bounded amount of this work, and later commands continue it. A command that
-//! queues an item also frees slightly more rows than a typical item has, so the queue cannot grow
-//! without bound between watermarks.
+//! Each command does a bounded amount of this work, and later commands continue it. Whenever a
+//! command queues an item for release, it also frees a few rows, slightly more than a typical item
+//! holds. Thus the queue cannot grow without bound between watermarks.
 
 use super::{IndexTxn, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -14,11 +14,11 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
-/// Maximum number of rows freed by each fence or watermark command. One large part may exceed the
-/// limit.
+/// Maximum number of rows freed by each fence or watermark command. A part is always freed as a
+/// whole, which may exceed this limit.
 const ROWS_FREED_PER_WATERMARK: usize = 256;
-/// Rows freed by each command that queues a release.
-const ROWS_FREED_PER_COMMAND: usize = 4;
+/// Maximum number of rows freed each time a command queues an item for release.
+const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
 
 /// Queues an item for release. `ordinal` distinguishes several items of one command.
 pub(super) fn queue_release(
@@ -37,7 +37,7 @@ pub(super) fn queue_release(
             freed_count: 0,
         },
     )?;
-    free_releasable(txn, ROWS_FREED_PER_COMMAND)
+    free_releasable(txn, ROWS_FREED_PER_QUEUED_ITEM)
 }
 
 /// Recomputes the release floor (the log index up to which replaced data may be freed), and frees a
@@ -119,7 +119,8 @@ pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>
     }))
 }
 
-/// Frees as much of the item as the budget allows, and returns the remainder, if any.
+/// Frees as much of the item as `row_budget` allows. Returns the queue row with its updated
+/// progress, or `None` if the item is completely freed.
 fn free_item(
     txn: &mut IndexTxn<'_>,
     row: ReleaseQueueRow,
@@ -253,7 +254,8 @@ fn free_lease(
     Ok(resume_position)
 }
 
-/// Removes the rows whose keys begin with `prefix`.
+/// Removes up to `row_budget` rows whose keys begin with `prefix`. Returns `Some` if more may
+/// remain.
 fn free_rows(
     txn: &mut IndexTxn<'_>,
     space: Space,

@@ -18,17 +18,17 @@ use tenfour_types::{
 /// Maximum number of rows scanned per query.
 const SCANNED_ROWS_MAX: u32 = 1000;
 /// An object that spans more shards than this is repacked.
-const SPANNED_SHARDS_MAX: u32 = 2;
+const SHARDS_PER_OBJECT_MAX: u32 = 2;
 /// A well-packed object uses at most this multiple of its size on disk, plus `DISK_BYTES_SLACK`.
 const SPACE_AMPLIFICATION_MAX: u64 = 3;
 const DISK_BYTES_SLACK: u64 = 16 << 10;
 
-/// Scans up to `limit` rows after `start_after` for objects that should be repacked.
+/// Scans up to `limit` rows after `start_after`, and returns the objects that should be repacked.
 pub(super) fn find_candidates(
     table: &dyn Table,
     start_after: Option<&[u8]>,
     limit: u32,
-    bytes_max: u32,
+    object_bytes_max: u32,
 ) -> Result<RepackPage, TableError> {
     let start_key = start_after.map_or(Vec::new(), |start_after| [start_after, &[0]].concat());
     let (mut small_objects, mut row_count, mut last_key, mut has_more) =
@@ -40,7 +40,8 @@ pub(super) fn find_candidates(
             return Ok(ScanControl::Stop);
         }
         (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
-        // `parse_version` below skips the rows that only point to a key's null version.
+        // `parse_version` below skips pointer rows, which hold no version but only locate a key's
+        // null version.
         let is_owned = owned_slots
             .as_ref()
             .is_none_or(|owned_slots| owned_slots.owns_object_row(row_key));
@@ -55,7 +56,7 @@ pub(super) fn find_candidates(
                 .is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
             if let Body::Extents(extents) = manifest.body
                 && let [extent] = extents[..]
-                && extent.bytes <= bytes_max
+                && extent.bytes <= object_bytes_max
                 && !is_sse_c
             {
                 let key = ObjectKey::new(&key).map_err(|_| {
@@ -78,32 +79,35 @@ pub(super) fn find_candidates(
     for object in small_objects {
         let row: Option<StripeRow> =
             rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
-        if row.is_some_and(|row| is_poorly_packed(&object.extent, &row, bytes_max)) {
+        if row.is_some_and(|row| is_poorly_packed(&object.extent, &row, object_bytes_max)) {
             page.candidates.push(object);
         }
     }
     Ok(page)
 }
 
-/// Whether the object spans too many shards, or its share of the stripe's disk space (by live
-/// bytes) is too large. Both are measured as if the stripe were full: shortening only lessens the
-/// waste of an object that arrived alone, and repacking cannot lessen a small cluster's parity.
+/// Whether the object spans too many shards, or accounts for too much disk space (in proportion to
+/// the stripe's live bytes). Both are measured as if the stripe had the full 10+4 shape, for two
+/// reasons. A shortened stripe reduces the waste of a lone object but does not remove it. And
+/// repacking cannot reduce a small cluster's higher parity overhead.
 fn is_poorly_packed(
     Extent { offset, bytes, .. }: &Extent,
     row: &StripeRow,
-    bytes_max: u32,
+    object_bytes_max: u32,
 ) -> bool {
     let data_bytes = row.data_bytes as usize;
-    // No repacking improves on shards that can hold any small object.
+    // If the actual shards are large enough for any small object, use their size: repacking could
+    // not make the object span fewer shards.
     let shard_bytes = match row.shard_bytes() {
-        shard_bytes if shard_bytes >= bytes_max as usize => shard_bytes,
+        shard_bytes if shard_bytes >= object_bytes_max as usize => shard_bytes,
         _ => Shape::FULL.shard_bytes(data_bytes),
     };
     let shard_index_at = |stripe_offset: u32| stripe_offset / shard_bytes as u32;
-    let shard_count = shard_index_at(offset + bytes.max(&1) - 1) - shard_index_at(*offset) + 1;
+    let spanned_shard_count =
+        shard_index_at(offset + bytes.max(&1) - 1) - shard_index_at(*offset) + 1;
     let stripe_disk_bytes = Shape::FULL.disk_bytes(data_bytes) as u64;
     let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
-    shard_count > SPANNED_SHARDS_MAX
+    spanned_shard_count > SHARDS_PER_OBJECT_MAX
         || disk_bytes > SPACE_AMPLIFICATION_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }
 

@@ -1,8 +1,8 @@
 //! Adjusts a restored metadata group, so that its rows point to where the shards actually are.
 //!
 //! Shards that moved between the backup and the loss of the metadata are not where the restored map
-//! expects them. Stripes written since the backup have no row, and must be distinguished from
-//! stripes that were released before the backup.
+//! expects them. Stripes written since the backup have no row, and neither have stripes that were
+//! released before the backup. The two cases must be told apart.
 
 use super::outcome::state_without_row;
 use super::secondary_index;

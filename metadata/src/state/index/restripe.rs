@@ -1,5 +1,5 @@
-//! Points a version, or one of its parts, at a copy of its data in narrower stripes. Clients see no
-//! change.
+//! Points an object version, or one of its parts, at a copy of its data in stripes with fewer data
+//! shards. Clients see no change.
 
 use super::query::part_row;
 use super::release::queue_release;
@@ -12,57 +12,60 @@ use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, IndexReply,
 use tenfour_types::{Body, BucketId, CommandId, ObjectKey, VersionRef};
 
 pub(super) fn restripe(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
     version: VersionRef,
     copy: &RestripedCopy,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
-    // The same manifest version has the same bytes and data key, wherever they are stored now.
+    reject!(check_bucket_and_key(txn, object)?);
+    // An unchanged manifest version guarantees the same data and data key, even if the data has
+    // moved to other stripes in the meantime.
     let is_source = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == copy.source && !row.attributes.is_marker
     };
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = versions::find(group.table, object, Some(version))?.filter(is_source)
+    }) = versions::find(txn.table, object, Some(version))?.filter(is_source)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
-    let check = |group: &IndexTxn<'_>, size| {
-        stripes::check(group, id, lease, size, &copy.extents, &copy.stripes)
+    let validate_copy = |txn: &IndexTxn<'_>, size| {
+        stripes::check(txn, command_id, lease, size, &copy.extents, &copy.stripes)
     };
     let old_extents = match (&mut row.manifest.body, copy.part) {
         (Body::Extents(extents), None) => {
-            reject!(check(group, row.manifest.size)?).write(group.table)?;
+            reject!(validate_copy(txn, row.manifest.size)?).write(txn.table)?;
             let old_extents = std::mem::replace(extents, copy.extents.clone());
-            row.put(group.table, row.row_key(object, is_current))?;
+            row.put(txn.table, row.row_key(object, is_current))?;
             old_extents
         }
-        (Body::Parts { upload, parts }, Some(number)) => {
-            let Some(part_ref) = parts.iter().find(|part| part.number == number) else {
-                return Ok(Err(malformed("the object has no such part")));
+        (Body::Parts { upload, parts }, Some(part_number)) => {
+            let Some(part_ref) = parts.iter().find(|part| part.number == part_number) else {
+                return Ok(Err(malformed(
+                    "the part to restripe does not exist in the object",
+                )));
             };
-            reject!(check(group, part_ref.bytes)?).write(group.table)?;
-            let mut part = part_row(group.table, *upload, part_ref)?;
+            reject!(validate_copy(txn, part_ref.bytes)?).write(txn.table)?;
+            let mut part = part_row(txn.table, *upload, part_ref)?;
             let old_extents = std::mem::replace(&mut part.extents, copy.extents.clone());
             rows::put(
-                group.table,
+                txn.table,
                 Space::Parts,
-                keys::part(*upload, number),
+                keys::part(*upload, part_number),
                 &part,
             )?;
             old_extents
         }
         _ => {
             return Ok(Err(malformed(
-                "only multipart objects are restriped by part",
+                "a restripe command must name a part if and only if the object is multipart",
             )));
         }
     };
     // The old extents stay readable until reads that started earlier have finished.
-    queue_release(group, id, 0, ReleaseItem::Extents(old_extents))?;
+    queue_release(txn, command_id, 0, ReleaseItem::Extents(old_extents))?;
     Ok(Ok(IndexDone::Done))
 }

@@ -3,9 +3,9 @@
 //!
 //! Invariant: once
 //! [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::IndexStripes) has covered
-//! the whole table, the index matches the rows exactly. From the first such command on, every row
-//! change also updates the index. The index does not exist before that command, because a replica
-//! that runs an older release would not maintain it.
+//! the whole table, the index matches the rows exactly. From the first `IndexStripes` command on,
+//! every row change also updates the index. The index does not exist before that command, because a
+//! replica that runs an older release would not maintain it.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -20,7 +20,8 @@ use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 /// entries from each are enough to fill a page.
 const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 
-/// Returns the selectors under which a row is indexed.
+/// Returns the selectors (index keys) under which a stripe row is indexed: its placement group, and
+/// the slot and the disk of each override.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
     let override_selectors = overrides.flat_map(|entry| {
@@ -52,8 +53,8 @@ pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
     Ok(backfill_progress(table)? == Some(None))
 }
 
-/// Writes the stripe's marker row if the new row has overrides. Removes the marker if only the old
-/// row had overrides.
+/// Maintains the key that flags a stripe as having shards off their assigned disks (overrides).
+/// Writes the key if `new_row` has overrides, and removes it if only `old_row` had any.
 fn update_override_marker(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
@@ -207,8 +208,8 @@ fn scan_range(
     loop {
         let mut page =
             scan_selectors(table, &selectors, (start_after, end_id), per_selector_limit)?;
-        // If most selectors are empty, the page is underfilled. Retry with a higher limit per
-        // selector.
+        // If most selectors have no entries, the page holds too few results. Retry with a higher
+        // limit per selector.
         if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector_limit < limit {
             per_selector_limit = (4 * per_selector_limit).min(limit);
             continue;
@@ -224,8 +225,8 @@ fn scan_range(
     }
 }
 
-/// Scans at most `per_selector_limit` entries per selector. The result is complete up to the lowest
-/// id at which a selector was cut off.
+/// Scans at most `per_selector_limit` entries per selector. If any selector reaches that limit, the
+/// result ends at the lowest stripe id at which this happened.
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -245,7 +246,8 @@ fn scan_selectors(
                 return Ok(ScanControl::Stop);
             };
             if entry_selector != selector {
-                // Skip all selectors without stripes in one step.
+                // The scan has reached the entries of `entry_selector`, so the requested selectors
+                // that sort before it have no further entries. Skip them in one step.
                 next_position = selectors
                     .partition_point(|selector| *selector < entry_selector)
                     .max(position + 1);

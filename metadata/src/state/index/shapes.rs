@@ -1,8 +1,9 @@
 //! Counts the stripe rows of each shape, so that a small cluster knows without a scan whether any
-//! stripe is too wide to survive the loss of a node.
+//! stripe has too many data shards to survive the loss of a node.
 //!
-//! Invariant: the counts cover exactly the rows up to the cursor, or all rows once counting is
-//! complete. Nothing is stored before the first `CountShapes`, which large clusters never send.
+//! Invariant: the counts cover exactly the rows up to `ShapeCounter::cursor`, or all rows once
+//! counting is complete. Nothing is stored before the first `CountShapes` command, which large
+//! clusters never send.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -11,18 +12,18 @@ use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX, ShapeCounts};
 use tenfour_types::{StripeId, StripeRow};
 
-/// Maximum number of rows that a query counts itself.
-const QUERY_ROWS_MAX: u32 = 512;
+/// Maximum number of not yet counted rows that a query counts on the fly.
+const ROWS_COUNTED_PER_QUERY_MAX: u32 = 512;
 
 #[derive(Default, Serialize, Deserialize)]
-struct Census {
+struct ShapeCounter {
     counts: ShapeCounts,
     /// The last row that was counted.
     cursor: Option<StripeId>,
     is_complete: bool,
 }
 
-impl Census {
+impl ShapeCounter {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
         Ok(rows::get(table, Space::State, &keys::state(tag::SHAPES))?.unwrap_or_default())
     }
@@ -47,28 +48,28 @@ impl Census {
 
 /// Counts the next batch of rows.
 pub(super) fn count_next(table: &mut dyn TableMut, limit: u32) -> Result<IndexReply, TableError> {
-    let census = Census::load(table)?.advance(table, limit.clamp(1, STRIPES_MAX as u32))?;
-    census.save(table)?;
+    let counter = ShapeCounter::load(table)?.advance(table, limit.clamp(1, STRIPES_MAX as u32))?;
+    counter.save(table)?;
     Ok(Ok(IndexDone::Done))
 }
 
-/// Records that a row was inserted (`change` is 1) or removed (-1).
+/// Records that a row was inserted (`count_delta` is 1) or removed (-1).
 pub(super) fn record(
     table: &mut dyn TableMut,
     row: &StripeRow,
-    change: i64,
+    count_delta: i64,
 ) -> Result<(), TableError> {
-    let mut census = Census::load(table)?;
-    if !census.is_complete && Some(row.id) > census.cursor {
+    let mut counter = ShapeCounter::load(table)?;
+    if !counter.is_complete && Some(row.id) > counter.cursor {
         return Ok(());
     }
-    let count = census.counts.get_mut(row.shape());
-    *count = count.saturating_add_signed(change);
-    census.save(table)
+    let count = counter.counts.get_mut(row.shape());
+    *count = count.saturating_add_signed(count_delta);
+    counter.save(table)
 }
 
 /// Returns the counts, or `None` if too many rows have not been counted yet.
 pub(super) fn counts(table: &dyn Table) -> Result<Option<ShapeCounts>, TableError> {
-    let census = Census::load(table)?.advance(table, QUERY_ROWS_MAX)?;
-    Ok(census.is_complete.then_some(census.counts))
+    let counter = ShapeCounter::load(table)?.advance(table, ROWS_COUNTED_PER_QUERY_MAX)?;
+    Ok(counter.is_complete.then_some(counter.counts))
 }

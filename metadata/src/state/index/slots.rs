@@ -1,5 +1,5 @@
-//! Key ownership. Each object key hashes to a key slot, and group 0 assigns each slot to the
-//! metadata group that stores its keys.
+//! Key ownership. Each object key hashes to a key slot, and group 0 assigns each key slot to one
+//! metadata group, which stores that slot's keys.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -16,7 +16,8 @@ pub(super) struct KeySlotMap {
 }
 
 impl KeySlotMap {
-    /// Returns `None` if group 0 has not assigned the slots yet; the group then owns all keys.
+    /// Returns `None` if group 0 has not assigned the slots yet. In that case, this group owns all
+    /// keys.
     pub(super) fn load(
         table: &dyn Table,
         own_group_id: MetaGroupId,
@@ -101,7 +102,7 @@ pub(super) fn ancestors(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableErro
 pub(super) struct LeavingKeys {
     /// The group that will own the keys.
     pub(super) child: MetaGroupId,
-    /// The keys' slots, sorted.
+    /// The key slots that move, sorted.
     pub(super) slots: Vec<u16>,
 }
 

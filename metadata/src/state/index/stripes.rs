@@ -2,8 +2,8 @@
 //! with the last reference.
 //!
 //! Invariant: a row's `live_bytes` is the total length of all extents that reference it, from
-//! objects, parts and replaced versions not yet released. No row has zero live bytes. (The value of
-//! `live_bytes` in the command is ignored.)
+//! objects, parts and replaced versions not yet released. No row has zero live bytes. (The
+//! `live_bytes` value that a gateway sends in its command is ignored.)
 //!
 //! **Late commits.** A gateway may have written a commit's shards under a map older than the last
 //! map change (fence) that this group has applied. If a slot of the placement group has moved since
@@ -11,9 +11,9 @@
 //! new disk. Such a shard therefore gets an override, which points to its disk in the older map.
 //!
 //! Fences carry each epoch's slot moves. The group keeps the moves of the last `MOVE_EPOCHS_MAX`
-//! epochs that had any, and rejects commits whose map is older than those. It also rejects a commit
-//! with a shard on a disk that has since been emptied and closed to new shards, because that disk
-//! may leave the cluster at any moment.
+//! epochs that had any, and rejects commits whose map is older than those epochs. The group also
+//! rejects a commit with a shard on a disk that has since been emptied and closed to new shards,
+//! because that disk may leave the cluster at any moment.
 
 use super::{IndexTxn, malformed, reject, secondary_index, shapes, slots};
 use crate::state::keys;
@@ -32,14 +32,18 @@ pub(super) struct ValidatedStripes(Vec<ValidatedRow>);
 
 struct ValidatedRow {
     row: StripeRow,
-    exists: bool,
+    is_already_stored: bool,
 }
 
 impl ValidatedStripes {
     pub(super) fn write(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        for ValidatedRow { row, exists } in &self.0 {
-            secondary_index::update(table, exists.then_some(row), Some(row))?;
-            if !exists {
+        for ValidatedRow {
+            row,
+            is_already_stored,
+        } in &self.0
+        {
+            secondary_index::update(table, is_already_stored.then_some(row), Some(row))?;
+            if !is_already_stored {
                 shapes::record(table, row, 1)?;
             }
             rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), row)?;
@@ -113,7 +117,9 @@ fn validate_stripe(
         .map_or(0, |row| u64::from(row.live_bytes))
         .saturating_add(referenced_bytes);
     let Ok(live_bytes) = u32::try_from(total_live_bytes) else {
-        return Ok(Err(malformed("a stripe's live byte count overflows")));
+        return Ok(Err(malformed(
+            "the count of referenced bytes in a stripe would overflow",
+        )));
     };
     if live_bytes == 0 {
         return Ok(Err(malformed("a stripe is not referenced by any extent")));
@@ -128,7 +134,7 @@ fn validate_stripe(
                     live_bytes,
                     ..existing_row
                 },
-                exists: true,
+                is_already_stored: true,
             })
         } else {
             Err(malformed(
@@ -159,12 +165,13 @@ fn validate_stripe(
                 .filter(|(index, _)| submitted_row.override_for(*index).is_none())
                 .map(|(index, disk)| Override { index, disk }),
         );
-        row.overrides.sort_by_key(|entry| entry.index);
+        row.overrides
+            .sort_by_key(|shard_override| shard_override.index);
     }
-    for entry in &row.overrides {
+    for shard_override in &row.overrides {
         if txn
             .table
-            .get(Space::State, &keys::closed_disk(entry.disk))?
+            .get(Space::State, &keys::closed_disk(shard_override.disk))?
             .is_some()
         {
             return Ok(Err(IndexRejection::StaleEpoch {
@@ -172,11 +179,14 @@ fn validate_stripe(
             }));
         }
     }
-    Ok(Ok(ValidatedRow { row, exists: false }))
+    Ok(Ok(ValidatedRow {
+        row,
+        is_already_stored: false,
+    }))
 }
 
-/// Returns the placement group's slots whose disk has changed since `epoch`, each with its disk at
-/// `epoch`.
+/// Returns the placement group's slots that have moved since `epoch`. Each slot is mapped to the
+/// disk that it was assigned to at `epoch`.
 pub(super) fn slots_moved_since(
     table: &dyn Table,
     head: &GroupHead,

@@ -3,9 +3,9 @@
 //!
 //! In tables that predate usage counting,
 //! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) commands count the
-//! existing rows in key order (the backfill): first versions, then unfinished uploads. Nothing is
-//! counted before the first such command, because a replica that runs an older release would not
-//! maintain the sums.
+//! existing rows in key order: first versions, then unfinished uploads. This is called the
+//! backfill. Nothing is counted before the first such command, because a replica that runs an older
+//! release would not maintain the sums.
 //!
 //! Invariant: a bucket's usage is the sum over the rows that the backfill has covered. A change to
 //! a covered row updates the sum immediately. Any other row is counted when the backfill reaches
@@ -78,7 +78,8 @@ fn load_all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsa
     Ok(usage_rows)
 }
 
-/// Returns the number of objects in the group, as far as the backfill has counted them.
+/// Returns the number of objects in the group, counting only the rows that the backfill has
+/// covered.
 pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
     let usage_rows = load_all_usage(table, tag::USAGE)?;
     Ok(usage_rows.iter().fold(0u64, |sum, (_, usage)| {
@@ -148,8 +149,8 @@ pub(super) fn record_change(
     adjust_usage(table, bucket, old_usage, new_usage)
 }
 
-/// Records that a version moved to another row key. Usage changes only if the backfill has covered
-/// exactly one of the two keys.
+/// Records that an object version moved to another row key. The counted usage changes only if the
+/// backfill has covered exactly one of the two keys.
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -324,7 +325,7 @@ fn count_versions(
     table: &dyn Table,
     start: &[u8],
     limit: usize,
-    filter: &RowFilter<'_>,
+    should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, CountProgress), TableError> {
     let (mut sums, mut last_key, mut row_count, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), 0, true);
@@ -334,7 +335,7 @@ fn count_versions(
             return Ok(ScanControl::Stop);
         }
         if let Some(bucket) =
-            keys::bucket_of_version(key).filter(|_| filter(UsageRow::Version(key)))
+            keys::bucket_of_version(key).filter(|_| should_count(UsageRow::Version(key)))
         {
             add_usage(
                 &mut sums,
@@ -361,7 +362,7 @@ fn count_uploads(
     table: &dyn Table,
     start: &[u8],
     limit: usize,
-    filter: &RowFilter<'_>,
+    should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, CountProgress), TableError> {
     let (mut sums, mut last_key, mut row_budget, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), limit as u64, true);
@@ -376,7 +377,7 @@ fn count_uploads(
         let parsed_key = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
         let ((_, upload), bucket) = parsed_key
             .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
-        let (bytes, part_count) = if filter(UsageRow::Upload(key)) {
+        let (bytes, part_count) = if should_count(UsageRow::Upload(key)) {
             parts_size_and_count(table, upload)?
         } else {
             (0, 0)

@@ -30,8 +30,8 @@ proptest! {
         backup_points in prop::collection::vec(any::<prop::sample::Index>(), 1..6),
     ) {
         let changes_per_command = replay(&ops).changes;
-        let mut backup_entries: BTreeSet<u64> = backup_points.iter().map(|point| point.index(changes_per_command.len()) as u64 + 1).collect();
-        backup_entries.insert(changes_per_command.len() as u64);
+        let mut backup_log_indexes: BTreeSet<u64> = backup_points.iter().map(|point| point.index(changes_per_command.len()) as u64 + 1).collect();
+        backup_log_indexes.insert(changes_per_command.len() as u64);
         let directory = tempfile::tempdir().unwrap();
         let (store, restored_store) = (FjallStore::open(directory.path()).unwrap(), MemoryStore::new());
         let initial_changes = store.read(|table| {
@@ -43,12 +43,12 @@ proptest! {
         let mut last_backup_index = None;
         for (log_index, changes) in (1..).zip(changes_per_command) {
             store.commit_entries(&(log_index..=log_index), changes).unwrap();
-            if !backup_entries.contains(&log_index) {
+            if !backup_log_indexes.contains(&log_index) {
                 continue;
             }
             let (table, mut backup_bytes) = (store.freeze().unwrap(), Vec::new());
             if let Some(previous_index) = last_backup_index.replace(log_index) {
-                let changed_keys = store.changed_keys(previous_index, log_index).unwrap().expect("the change log covers all entries");
+                let changed_keys = store.changed_keys(previous_index, log_index).unwrap().expect("the change log should cover all entries");
                 write_increment(&*table, &changed_keys, &mut backup_bytes).unwrap();
                 read_increment(&mut &*backup_bytes, &mut |changes| restored_store.commit(changes)).unwrap();
             } else {
@@ -72,43 +72,43 @@ fn backup_info(number: u64) -> BackupInfo {
 
 #[test]
 fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
-    let mut group_zero = GroupZero::new();
+    let mut group_0 = GroupZero::new();
     assert_eq!(
-        group_zero.run(ClusterCommand::StartBackup {
+        group_0.run(ClusterCommand::StartBackup {
             last_known_number: 0
         }),
         Ok(ClusterSuccess::Backup(1))
     );
     assert_eq!(
-        group_zero.run(ClusterCommand::StartBackup {
+        group_0.run(ClusterCommand::StartBackup {
             last_known_number: 0
         }),
         Err(ClusterRejection::BackupAlreadyStarted)
     );
     for number in 2..=9 {
-        group_zero
+        group_0
             .run(ClusterCommand::StartBackup {
                 last_known_number: number - 1,
             })
             .unwrap();
         if number != 8 {
-            group_zero
+            group_0
                 .run(ClusterCommand::FinishBackup {
                     backup: backup_info(number),
                 })
                 .unwrap();
         }
     }
-    let superseded_reply = group_zero.run(ClusterCommand::FinishBackup {
+    let superseded_reply = group_0.run(ClusterCommand::FinishBackup {
         backup: backup_info(8),
     });
     assert_eq!(superseded_reply, Err(ClusterRejection::BackupSuperseded));
-    let backup_list = backups(&group_zero.table).unwrap();
+    let backup_list = backups(&group_0.table).unwrap();
     assert_eq!(
         backup_list
             .retained
             .iter()
-            .map(|kept| kept.number)
+            .map(|backup| backup.number)
             .collect::<Vec<_>>(),
         [6, 7, 9]
     );
@@ -122,7 +122,7 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
     assert_eq!(
         obsolete_numbers,
         [1, 2, 3, 4, 5, 8],
-        "kept and newer backups are not obsolete"
+        "retained backups, and backups newer than the newest complete one, should not be obsolete"
     );
 }
 
@@ -174,41 +174,41 @@ impl GroupZero {
 
 #[test]
 fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_backup() {
-    let mut group_zero = GroupZero::new();
-    let incremental_without_base = group_zero.start_backup(false);
-    let reply = group_zero.run(finish_command(incremental_without_base, 1, false, 0));
+    let mut group_0 = GroupZero::new();
+    let incremental_without_base = group_0.start_backup(false);
+    let reply = group_0.run(finish_command(incremental_without_base, 1, false, 0));
     assert_eq!(
         reply,
         Err(ClusterRejection::BackupSuperseded),
-        "an incremental backup needs a full one"
+        "an incremental backup should be rejected while no full backup exists"
     );
-    let first_full_backup = group_zero.start_backup(true);
-    group_zero
+    let first_full_backup = group_0.start_backup(true);
+    group_0
         .run(finish_command(first_full_backup, 10, true, 0))
         .unwrap();
     for log_index in [20, 30] {
-        let number = group_zero.start_backup(false);
-        group_zero
+        let number = group_0.start_backup(false);
+        group_0
             .run(finish_command(number, log_index, false, 0))
             .unwrap();
     }
     // This full backup takes its snapshot at log index 35, but finishes after the next incremental
     // backup.
-    let second_full_backup = group_zero.start_backup(true);
-    let next_incremental_backup = group_zero.start_backup(false);
-    group_zero
+    let second_full_backup = group_0.start_backup(true);
+    let next_incremental_backup = group_0.start_backup(false);
+    group_0
         .run(finish_command(next_incremental_backup, 40, false, 0))
         .unwrap();
-    let series = backup_series(&group_zero.table).unwrap();
+    let series = backup_series(&group_0.table).unwrap();
     assert!(
         series.is_full_in_progress()
             && !series.is_obsolete(second_full_backup)
             && series.is_obsolete(incremental_without_base)
     );
-    group_zero
+    group_0
         .run(finish_command(second_full_backup, 35, true, 0))
         .unwrap();
-    let series = backup_series(&group_zero.table).unwrap();
+    let series = backup_series(&group_0.table).unwrap();
     assert!(!series.is_full_in_progress());
     let newest_backup = series.backups.newest().unwrap();
     assert_eq!(
@@ -216,27 +216,27 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
         (next_incremental_backup, 1),
         "the incremental backup is the newest, because its snapshot is later than the full backup's"
     );
-    assert_eq!(group_zero.retained_backups(), [2, 3, 4, 5, 6]);
+    assert_eq!(group_0.retained_backups(), [2, 3, 4, 5, 6]);
     // Starting a full backup supersedes any unfinished one, which is presumed abandoned.
     let (abandoned_backup, third_full_backup) =
-        (group_zero.start_backup(true), group_zero.start_backup(true));
+        (group_0.start_backup(true), group_0.start_backup(true));
     assert_eq!(
-        group_zero.run(finish_command(abandoned_backup, 50, true, 0)),
+        group_0.run(finish_command(abandoned_backup, 50, true, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
-    group_zero
+    group_0
         .run(finish_command(third_full_backup, 50, true, 45))
         .unwrap();
     assert_eq!(
-        group_zero.retained_backups(),
+        group_0.retained_backups(),
         [5, 6, 8],
-        "restoring to time 45 needs the second full backup and its successors"
+        "the second full backup and all later backups should be kept, so that time 45 can be restored"
     );
     // Whatever the retention period, at least two and at most `FULL_BACKUPS_RETAINED_MAX` full
     // backups are kept.
     for iteration in 0..10 {
-        let number = group_zero.start_backup(true);
-        group_zero
+        let number = group_0.start_backup(true);
+        group_0
             .run(finish_command(
                 number,
                 60 + iteration,
@@ -244,11 +244,7 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
                 if iteration < 8 { 0 } else { u64::MAX },
             ))
             .unwrap();
-        let full_backup_count = backup_series(&group_zero.table)
-            .unwrap()
-            .full
-            .retained
-            .len();
+        let full_backup_count = backup_series(&group_0.table).unwrap().full.retained.len();
         assert_eq!(
             full_backup_count,
             if iteration < 8 {
@@ -259,10 +255,10 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
         );
     }
     let legacy_finish = ClusterCommand::FinishBackup {
-        backup: backup_info(group_zero.start_backup(false)),
+        backup: backup_info(group_0.start_backup(false)),
     };
     assert_eq!(
-        group_zero.run(legacy_finish),
+        group_0.run(legacy_finish),
         Err(ClusterRejection::BackupSuperseded),
         "a backup started below feature level 3 cannot finish once full backups are recorded"
     );
@@ -270,32 +266,30 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
 
 #[test]
 fn restore_keeps_needed_backups_and_starts_new_series() {
-    let mut group_zero = GroupZero::new();
-    let first_full_backup = group_zero.start_backup(true);
-    group_zero
+    let mut group_0 = GroupZero::new();
+    let first_full_backup = group_0.start_backup(true);
+    group_0
         .run(finish_command(first_full_backup, 10, true, 0))
         .unwrap();
-    let snapshot = group_zero.table.clone();
+    let snapshot = group_0.table.clone();
     // The restored tables do not list the second full backup, although the restored incremental
     // backup depends on it.
-    let (second_full_backup, incremental_backup) = (
-        group_zero.start_backup(true),
-        group_zero.start_backup(false),
-    );
-    group_zero.table = snapshot;
+    let (second_full_backup, incremental_backup) =
+        (group_0.start_backup(true), group_0.start_backup(false));
+    group_0.table = snapshot;
     let newest_backup = BackupInfo {
         applied: vec![(MetaGroupId(1), 30)],
         ..backup_info(incremental_backup)
     };
     prepare_restored_state(
-        &mut group_zero.table,
+        &mut group_0.table,
         &UsedIds::default(),
         Some(newest_backup),
         0,
     )
     .unwrap();
-    reset_series_after_restore(&mut group_zero.table, &[backup_info(second_full_backup)]).unwrap();
-    let series = backup_series(&group_zero.table).unwrap();
+    reset_series_after_restore(&mut group_0.table, &[backup_info(second_full_backup)]).unwrap();
+    let series = backup_series(&group_0.table).unwrap();
     assert_eq!(
         (series.backups.newest().unwrap().number, series.full.series),
         (incremental_backup, 0)
@@ -305,49 +299,49 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
             .iter()
             .all(|number| !series.is_obsolete(*number))
     );
-    let next_incremental_backup = group_zero.start_backup(false);
+    let next_incremental_backup = group_0.start_backup(false);
     assert_eq!(
-        group_zero.run(finish_command(next_incremental_backup, 40, false, 0)),
+        group_0.run(finish_command(next_incremental_backup, 40, false, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
 }
 
 #[test]
 fn restore_never_reissues_ids() {
-    let mut group_zero = GroupZero::new();
-    group_zero.register(1, &[11]).unwrap();
-    group_zero.register(2, &[21]).unwrap();
+    let mut group_0 = GroupZero::new();
+    group_0.register(1, &[11]).unwrap();
+    group_0.register(2, &[21]).unwrap();
     let Ok(ClusterSuccess::Lease(old_lease)) =
-        group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
+        group_0.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("GrantLease did not return a lease")
     };
-    let epoch = cluster_map(&group_zero.table).unwrap().epoch;
+    let epoch = cluster_map(&group_0.table).unwrap().epoch;
     let disks = vec![(NodeId(1), DiskId(11)), (NodeId(2), DiskId(1_000_003))];
     let used_ids = UsedIds {
         lease: LeaseId(old_lease.0 + 50),
         backup: 30,
         disks,
     };
-    assert_eq!(last_backup_before_restore(&group_zero.table).unwrap(), None);
-    let backed_up_table = group_zero.table.clone();
-    prepare_restored_state(&mut group_zero.table, &used_ids, Some(backup_info(12)), 0).unwrap();
+    assert_eq!(last_backup_before_restore(&group_0.table).unwrap(), None);
+    let backed_up_table = group_0.table.clone();
+    prepare_restored_state(&mut group_0.table, &used_ids, Some(backup_info(12)), 0).unwrap();
     assert_eq!(
-        last_backup_before_restore(&group_zero.table).unwrap(),
+        last_backup_before_restore(&group_0.table).unwrap(),
         Some(30)
     );
 
-    let overview = cluster_overview(&group_zero.table).unwrap();
+    let overview = cluster_overview(&group_0.table).unwrap();
     assert!(overview.leases.is_empty() && !overview.groups_with_pending_fences.is_empty());
-    assert!(cluster_map(&group_zero.table).unwrap().epoch > epoch);
+    assert!(cluster_map(&group_0.table).unwrap().epoch > epoch);
     let Ok(ClusterSuccess::Lease(new_lease)) =
-        group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
+        group_0.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("GrantLease did not return a lease")
     };
     assert!(new_lease > used_ids.lease);
     assert_eq!(
-        group_zero.run(ClusterCommand::StartBackup {
+        group_0.run(ClusterCommand::StartBackup {
             last_known_number: 30
         }),
         Ok(ClusterSuccess::Backup(31))
@@ -372,29 +366,29 @@ fn restore_never_reissues_ids() {
     );
     // If a lost disk was replaced after the backup, the replacement is recognised when it
     // registers.
-    group_zero.register(2, &[1_000_003]).unwrap();
-    let map = cluster_map(&group_zero.table).unwrap();
+    group_0.register(2, &[1_000_003]).unwrap();
+    let map = cluster_map(&group_0.table).unwrap();
     assert!(map.is_lost(DiskId(21)) && !map.is_lost(DiskId(11)) && !map.is_lost(DiskId(1_000_003)));
 }
 
 #[test]
 fn restore_detects_replaced_disk_after_earlier_replacements() {
-    let mut group_zero = GroupZero::new();
-    group_zero.register(1, &[11, 12]).unwrap();
+    let mut group_0 = GroupZero::new();
+    group_0.register(1, &[11, 12]).unwrap();
     let replace_command = ClusterCommand::ReplaceDisk {
         node: NodeId(1),
         disk: DiskId(11),
     };
-    let Ok(ClusterSuccess::Disk(second_disk)) = group_zero.run(replace_command) else {
+    let Ok(ClusterSuccess::Disk(second_disk)) = group_0.run(replace_command) else {
         panic!("ReplaceDisk did not return a new disk id")
     };
-    group_zero.register(1, &[second_disk.0, 12]).unwrap();
-    assert!(cluster_map(&group_zero.table).unwrap().is_lost(DiskId(11)));
+    group_0.register(1, &[second_disk.0, 12]).unwrap();
+    assert!(cluster_map(&group_0.table).unwrap().is_lost(DiskId(11)));
     // After the backup, the replacement disk was lost and replaced too.
     let third_disk = DiskId(second_disk.0 + 1);
     let disks = vec![(NodeId(1), DiskId(12)), (NodeId(1), third_disk)];
     prepare_restored_state(
-        &mut group_zero.table,
+        &mut group_0.table,
         &UsedIds {
             disks,
             ..UsedIds::default()
@@ -403,28 +397,28 @@ fn restore_detects_replaced_disk_after_earlier_replacements() {
         0,
     )
     .unwrap();
-    group_zero.register(1, &[12, third_disk.0]).unwrap();
-    let map = cluster_map(&group_zero.table).unwrap();
+    group_0.register(1, &[12, third_disk.0]).unwrap();
+    let map = cluster_map(&group_0.table).unwrap();
     assert!(map.is_lost(second_disk) && !map.is_lost(third_disk) && !map.is_lost(DiskId(12)));
 }
 
 #[test]
 fn fences_resume_unless_a_group_is_too_far_behind() {
-    let (mut group_zero, groups) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
+    let (mut group_0, groups) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
     let mut replicas = groups.map(super::cluster::empty_replica);
     for (group, replica) in groups.into_iter().zip(&mut replicas) {
-        group_zero.apply_fences(group, replica);
+        group_0.apply_fences(group, replica);
     }
     // The second group receives no further fences.
-    group_zero.register(1, &[11]).unwrap();
-    group_zero.apply_fences(groups[0], &mut replicas[0]);
+    group_0.register(1, &[11]).unwrap();
+    group_0.apply_fences(groups[0], &mut replicas[0]);
     let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
     let (newer_fence, older_fence) = (
         last_fence_number(&replicas[0]),
         last_fence_number(&replicas[1]),
     );
     assert!(newer_fence > older_fence);
-    let mut restored_table = group_zero.table.clone();
+    let mut restored_table = group_0.table.clone();
     let last_fences = [(groups[0], newer_fence), (groups[1], older_fence)];
     assert_eq!(
         resume_fences(&mut restored_table, &last_fences).unwrap(),
@@ -434,23 +428,23 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
     assert_eq!(
         pending_fences(&restored_table, groups[1], 1).unwrap()[0].0,
         older_fence + 1,
-        "the lagging group first receives the fences that it missed"
+        "the lagging group should first receive the fences that it missed"
     );
     assert!(
         backups(&restored_table).unwrap().last_started > 0,
-        "backups unknown to this replica may have been started"
+        "backup numbers should skip ahead, because this replica may not know of all started backups"
     );
 
     // Resuming fails in two cases: when a group is ahead of group 0, and when a group needs fences
     // that group 0 has already pruned.
     let inconsistent_fences = [(groups[0], newer_fence + 1), (groups[1], older_fence)];
     assert_eq!(
-        resume_fences(&mut group_zero.table.clone(), &inconsistent_fences).unwrap(),
+        resume_fences(&mut group_0.table.clone(), &inconsistent_fences).unwrap(),
         Some(groups[0])
     );
-    group_zero.apply_fences(groups[1], &mut replicas[1]);
+    group_0.apply_fences(groups[1], &mut replicas[1]);
     assert_eq!(
-        resume_fences(&mut group_zero.table, &last_fences).unwrap(),
+        resume_fences(&mut group_0.table, &last_fences).unwrap(),
         Some(groups[1])
     );
 }

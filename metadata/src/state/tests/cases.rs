@@ -163,7 +163,7 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
         matches!(replica.apply(&late_put), Err(IndexRejection::Malformed(_))),
         "a stripe below the watermark should be rejected"
     );
-    // A lower watermark changes nothing.
+    // Publishing a lower watermark changes nothing.
     let table_before = replica.table.clone();
     replica.publish_watermark(1, 3, 0).unwrap();
     assert_eq!(replica.table, table_before);
@@ -223,7 +223,7 @@ fn key_of_another_group_is_rejected_once_slots_are_known() {
     replica.fence(Fence::Slots(
         (0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect(),
     ));
-    let ownership_flags: Vec<bool> = (2..40)
+    let is_owned_by_key: Vec<bool> = (2..40)
         .map(|sequence| {
             let object_key = format!("key-{sequence}");
             let is_owned = tenfour_types::key_slot(BUCKET, &object_key).is_multiple_of(2);
@@ -232,7 +232,7 @@ fn key_of_another_group_is_rejected_once_slots_are_known() {
             is_owned
         })
         .collect();
-    assert!(ownership_flags.contains(&true) && ownership_flags.contains(&false));
+    assert!(is_owned_by_key.contains(&true) && is_owned_by_key.contains(&false));
 }
 
 #[test]
@@ -397,7 +397,7 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
     assert_eq!(
         commit_and_get_overrides(1, 1, Vec::new()),
         [(3, 30), (9, 90)],
-        "slot 4 moved back, so it needs no override"
+        "slot 4 moved back to its old disk, so it should get no override"
     );
     assert_eq!(
         commit_and_get_overrides(2, 2, Vec::new()),

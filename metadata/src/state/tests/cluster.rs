@@ -390,12 +390,16 @@ fn new_lease_ends_only_leases_of_the_same_holder() {
     // The other metadata groups reject commands under the ended leases.
     group_0.apply_fences(GROUP, &mut replica);
     let version = cluster_config(&group_0.table).unwrap().version;
-    for (index, lease) in leases.into_iter().enumerate() {
+    for (lease_index, lease) in leases.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
         put.config = version;
         let is_ended =
             replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
-        assert_eq!(is_ended, index == 0 || index == 3, "lease {lease}");
+        assert_eq!(
+            is_ended,
+            lease_index == 0 || lease_index == 3,
+            "lease {lease}"
+        );
     }
 }
 
@@ -443,7 +447,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
             config.version
         );
     }
-    // The slot table assigns each key to exactly one group.
+    // The key slot assignment gives each key to exactly one group.
     let name = (0..)
         .map(|index| format!("k{index}"))
         .find(|name| {
@@ -565,8 +569,9 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
         initial_map.groups
     );
 
-    // A fifteenth node registers but is not yet admitted. A failed (poisoned) disk then loses all
-    // its slots, and fences carry those slot moves to the other metadata groups.
+    // A fifteenth node registers but is not yet admitted. Then a disk is marked as failed
+    // (poisoned). It loses all its slots, and fences carry those slot moves to the other metadata
+    // groups.
     let mut replica = empty_replica(GROUP);
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
@@ -575,11 +580,12 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
         .unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.disks[&DiskId(2)].state, DiskState::Poisoned);
-    assert!(
-        map.groups
+    assert!(map.groups.iter().all(|placement_group| {
+        placement_group
+            .slots
             .iter()
-            .all(|row| row.slots.iter().all(|slot| slot.disk != DiskId(2)))
-    );
+            .all(|slot| slot.disk != DiskId(2))
+    }));
     let moves_in_fences: usize = pending_fences(&group_0.table, GROUP, 99)
         .unwrap()
         .iter()
@@ -591,7 +597,10 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
             }
         })
         .sum();
-    assert!(moves_in_fences >= 64, "{moves_in_fences}");
+    assert!(
+        moves_in_fences >= 64,
+        "expected at least 64 slot moves in the fences, found {moves_in_fences}"
+    );
     // A poisoned disk is never used again. Its node may still list the disk when it registers, and
     // then rejoins with only its other disks.
     group_0.run(set_state(2, NodeState::Down)).unwrap();
@@ -600,11 +609,12 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
     assert_eq!(map.nodes[&NodeId(2)].state, NodeState::Up);
     let states = [2, 16].map(|disk| map.disks[&DiskId(disk)].state);
     assert_eq!(states, [DiskState::Poisoned, DiskState::Held]);
-    assert!(
-        map.groups
+    assert!(map.groups.iter().all(|placement_group| {
+        placement_group
+            .slots
             .iter()
-            .all(|row| row.slots.iter().all(|slot| slot.disk != DiskId(2)))
-    );
+            .all(|slot| slot.disk != DiskId(2))
+    }));
     assert_eq!(
         group_0.register(3, &[2]),
         Err(ClusterRejection::DiskRejected(DiskId(2))),

@@ -67,21 +67,21 @@ fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
         .unwrap();
 }
 
-/// Sets a bucket configuration document whose name and text together take `bytes` bytes.
+/// Sets a bucket configuration document whose name and text together take `total_bytes` bytes.
 fn set_document(
     group_0: &mut GroupZero,
     bucket: BucketId,
     name: &str,
-    bytes: usize,
+    total_bytes: usize,
 ) -> ClusterReply {
     let change = BucketChange::Document {
         name: name.to_owned(),
-        text: Some("x".repeat(bytes - name.len())),
+        text: Some("x".repeat(total_bytes - name.len())),
     };
     group_0.run(ClusterCommand::ChangeBucket { bucket, change })
 }
 
-fn set_identity(group_0: &mut GroupZero, name: &str, text: Option<&str>) -> ClusterReply {
+fn set_identity_document(group_0: &mut GroupZero, name: &str, text: Option<&str>) -> ClusterReply {
     let revision = config_page(&group_0.table, None)
         .unwrap()
         .identities_revision;
@@ -135,7 +135,7 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE
     );
     assert_eq!(
-        set_identity(&mut group_0, "user/team", Some("a Deny")),
+        set_identity_document(&mut group_0, "user/team", Some("a Deny")),
         DONE
     );
     assert_eq!(put_user(&mut group_0, "new"), DONE);
@@ -157,7 +157,8 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE
     );
 
-    // Removing a bucket or shrinking its lifecycle rules frees exactly the bytes that were removed.
+    // Removing a bucket or shrinking its lifecycle rules lowers the owner's usage by exactly the
+    // bytes removed.
     remove_bucket(&mut group_0, buckets[0]);
     assert_eq!(
         set_document(
@@ -209,7 +210,7 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
 #[test]
 fn old_limits_and_row_format_apply_until_feature_level_4() {
     let mut group_0 = GroupZero::at_level(Level(3));
-    set_identity(
+    set_identity_document(
         &mut group_0,
         &Quota::user_document("root"),
         Some("buckets=20"),
@@ -239,7 +240,7 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
             Space::State,
             &[tag],
             &[tag],
-            &mut |key, _| panic!("{key:?}"),
+            &mut |key, _| panic!("row {key:?} should not exist below feature level 4"),
         )
         .unwrap();
     }
@@ -269,7 +270,7 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
 #[test]
 fn quota_can_raise_bucket_limit() {
     let mut group_0 = GroupZero::new();
-    set_identity(
+    set_identity_document(
         &mut group_0,
         &Quota::user_document("root"),
         Some("buckets=1001"),
@@ -286,7 +287,7 @@ fn quota_can_raise_bucket_limit() {
 fn existing_entries_can_change_at_entry_limit() {
     let mut group_0 = GroupZero::new();
     let bucket = create_buckets(&mut group_0, 1, "root")[0];
-    set_identity(&mut group_0, "user/a", Some("old")).unwrap();
+    set_identity_document(&mut group_0, "user/a", Some("old")).unwrap();
     rows::put(
         &mut group_0.table,
         Space::State,
@@ -299,7 +300,7 @@ fn existing_entries_can_change_at_entry_limit() {
         Err(ClusterRejection::TooManyBuckets)
     );
     assert_eq!(
-        set_identity(&mut group_0, "user/b", Some("new")),
+        set_identity_document(&mut group_0, "user/b", Some("new")),
         Err(ClusterRejection::TooManyBuckets)
     );
     assert_eq!(
@@ -308,10 +309,10 @@ fn existing_entries_can_change_at_entry_limit() {
     );
     assert_eq!(put_user(&mut group_0, "root"), DONE);
     assert_eq!(
-        set_identity(&mut group_0, "user/a", Some("a longer Deny")),
+        set_identity_document(&mut group_0, "user/a", Some("a longer Deny")),
         DONE
     );
-    assert_eq!(set_identity(&mut group_0, "user/a", None), DONE);
+    assert_eq!(set_identity_document(&mut group_0, "user/a", None), DONE);
     assert_eq!(put_user(&mut group_0, "new"), DONE);
     assert_eq!(set_document(&mut group_0, bucket, "policy", 100), DONE);
 }
@@ -331,7 +332,7 @@ fn incremental_updates_reproduce_current_config() {
         ),
         (
             &|group_0| {
-                drop(set_identity(
+                drop(set_identity_document(
                     group_0,
                     &Quota::user_document("team"),
                     Some("bytes=1"),
@@ -432,7 +433,7 @@ fn config_pages_and_updates_are_limited_in_size() {
     for bucket in create_buckets(&mut group_0, 6, "root") {
         set_document(&mut group_0, bucket, "lifecycle", 600 << 10).unwrap();
     }
-    set_identity(&mut group_0, "user/a", Some("text")).unwrap();
+    set_identity_document(&mut group_0, "user/a", Some("text")).unwrap();
     let current_config = cluster_config(&group_0.table).unwrap();
 
     let (mut config, mut cursor, mut page_count) = (Config::default(), None, 0);
@@ -447,7 +448,7 @@ fn config_pages_and_updates_are_limited_in_size() {
     }
     assert!(
         config == *current_config && page_count == 4,
-        "{page_count} pages"
+        "4 pages should reproduce the config; read {page_count} pages"
     );
 
     let (mut config, mut batch_count) = (Config::clone(&initial_config), 0);
@@ -460,7 +461,7 @@ fn config_pages_and_updates_are_limited_in_size() {
     }
     assert!(
         config == *current_config && batch_count >= 3,
-        "{batch_count} batches"
+        "at least 3 batches should reproduce the config; read {batch_count} batches"
     );
 }
 

@@ -31,14 +31,15 @@ fn put(replica: &mut Replica, sequence: u64, name: &str, target: &str) {
     let id = id(1, sequence);
     let (stripes, extents) = stripes(id, 10);
     let manifest = manifest(id, 10, super::etag(1), Body::Extents(extents));
-    let (precondition, version_options) = (Precondition::None, new_version(target, EventKind::Put));
+    let (precondition, new_version_options) =
+        (Precondition::None, new_version(target, EventKind::Put));
     let command = IndexCommand::PutVersion {
         bucket: BUCKET,
         key: key(name),
         precondition,
         manifest,
         stripes,
-        new_version: version_options,
+        new_version: new_version_options,
     };
     replica.run(id, command).unwrap();
 }
@@ -53,7 +54,7 @@ fn query_events(replica: &Replica, target: &str, limit: u32) -> EventPage {
     }
 }
 
-fn acknowledge(
+fn remove_events(
     replica: &mut Replica,
     target: &str,
     delivered_below: u64,
@@ -93,10 +94,10 @@ fn events_are_queued_per_target_in_commit_order() {
     assert_eq!(event_numbers(query_events(&replica, "on", 9)), [3]);
 
     // A dropped event is counted once, when it is removed from the backlog.
-    acknowledge(&mut replica, "one", 3, "", &[2, 4]);
-    acknowledge(&mut replica, "one", 3, "", &[2, 4]);
-    acknowledge(&mut replica, "two", 0, "away", &[1]);
-    acknowledge(&mut replica, "nobody", 9, "away", &[]);
+    remove_events(&mut replica, "one", 3, "", &[2, 4]);
+    remove_events(&mut replica, "one", 3, "", &[2, 4]);
+    remove_events(&mut replica, "two", 0, "target unreachable", &[1]);
+    remove_events(&mut replica, "nobody", 9, "target unreachable", &[]);
     assert_eq!(event_numbers(query_events(&replica, "one", 9)), [4]);
     let backlogs = query_events(&replica, "", 0).backlogs;
     let backlog = |dropped_count, delivered_below, error: &str| Backlog {
@@ -108,7 +109,7 @@ fn events_are_queued_per_target_in_commit_order() {
     let expected = [
         ("on", backlog(0, 0, "")),
         ("one", backlog(1, 3, "")),
-        ("two", backlog(0, 0, "away")),
+        ("two", backlog(0, 0, "target unreachable")),
     ];
     assert_eq!(
         backlogs,

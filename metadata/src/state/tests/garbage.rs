@@ -149,7 +149,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
     assert_eq!(
         stripe_states(&replica, &[other_group_stripe]),
         [StripeState::Unknown],
-        "the stripe belongs to another group"
+        "a stripe of another metadata group should be reported as unknown"
     );
     // The stripes of an ended lease are still garbage after the lease's row has been pruned.
     for lease in 3..200 {
@@ -228,16 +228,16 @@ fn pending_release_becomes_releasable_once_all_watermarks_pass_it() {
     assert_eq!(pending_release(&replica), None);
     replica.run(id(1, 2), delete_command("k")).unwrap();
     let delete_index = replica.applied_index;
-    let pinned_release = Some(PendingRelease {
+    let blocked_release = Some(PendingRelease {
         replaced_at_index: delete_index,
         is_releasable: false,
     });
-    assert_eq!(pending_release(&replica), pinned_release);
+    assert_eq!(pending_release(&replica), blocked_release);
     replica.publish_watermark(1, 0, delete_index).unwrap();
     assert_eq!(
         pending_release(&replica),
-        pinned_release,
-        "the other lease's gateway may still be reading the object"
+        blocked_release,
+        "the release should wait, because the other lease's gateway may still be reading the object"
     );
     replica.publish_watermark(2, 0, delete_index).unwrap();
     let mut batch_count = 0;

@@ -26,11 +26,11 @@ fn load_map(group_0: &GroupZero) -> Arc<ClusterMap> {
     cluster_map(&group_0.table).unwrap()
 }
 
-fn count_slots(map: &ClusterMap, node: u32) -> usize {
+fn count_slots_on_disk(map: &ClusterMap, disk_id: u32) -> usize {
     map.groups
         .iter()
         .flat_map(|placement_group| &placement_group.slots)
-        .filter(|slot| slot.disk == DiskId(node))
+        .filter(|slot| slot.disk == DiskId(disk_id))
         .count()
 }
 
@@ -99,7 +99,11 @@ fn new_nodes_get_slots_only_after_admission() {
     group_0.register(15, &[15]).unwrap();
     group_0.register(16, &[16]).unwrap();
     assert_eq!(load_map(&group_0).groups, map_before.groups);
-    assert_eq!(rebalance(&mut group_0), 0, "no node has been admitted yet");
+    assert_eq!(
+        rebalance(&mut group_0),
+        0,
+        "no slot should move before the new nodes are admitted"
+    );
     let admit_command = |nodes: &[u32]| ClusterCommand::AdmitNodes {
         nodes: nodes.iter().copied().map(NodeId).collect(),
     };
@@ -115,7 +119,7 @@ fn new_nodes_get_slots_only_after_admission() {
     group_0.run(admit_command(&[15, 16])).unwrap();
     let moved_slots = rebalance(&mut group_0);
     let map_after = load_map(&group_0);
-    let new_node_slots = count_slots(&map_after, 15) + count_slots(&map_after, 16);
+    let new_node_slots = count_slots_on_disk(&map_after, 15) + count_slots_on_disk(&map_after, 16);
     assert!(
         (90..=130).contains(&new_node_slots) && moved_slots * 10 <= new_node_slots * 13,
         "{moved_slots} slots moved, and the new nodes got {new_node_slots}"
@@ -195,7 +199,7 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
         group_0.run(remove_command.clone()),
         Err(ClusterRejection::NotDrained(NodeId(5)))
     );
-    let slot_count = count_slots(&load_map(&group_0), 5);
+    let slot_count = count_slots_on_disk(&load_map(&group_0), 5);
     group_0
         .run(ClusterCommand::DrainNode { node: NodeId(5) })
         .unwrap();
@@ -284,11 +288,14 @@ fn replacement_takes_only_the_replaced_nodes_slots() {
     group_0.run(replace_command(5, 15)).unwrap();
     let map_after = load_map(&group_0);
     let moves = diff(&map_before.groups, &map_after.groups);
-    assert_eq!((moves.len(), count_slots(&map_after, 5)), (64, 0));
+    assert_eq!((moves.len(), count_slots_on_disk(&map_after, 5)), (64, 0));
     assert!(moves.iter().all(|slot_move| slot_move.from == DiskId(5)
         && map_after.node_of(slot_move.to) == Some(NodeId(15))));
     assert_eq!(
-        (count_slots(&map_after, 15), count_slots(&map_after, 16)),
+        (
+            count_slots_on_disk(&map_after, 15),
+            count_slots_on_disk(&map_after, 16)
+        ),
         (32, 32)
     );
     let remove_command = ClusterCommand::RemoveNode { node: NodeId(5) };
@@ -312,7 +319,7 @@ fn unrepaired_slots_return_to_readmitted_node() {
         state,
     };
     group_0.run(set_state(NodeState::Out)).unwrap();
-    assert_eq!(count_slots(&load_map(&group_0), 5), 0);
+    assert_eq!(count_slots_on_disk(&load_map(&group_0), 5), 0);
     group_0.run(set_state(NodeState::Up)).unwrap();
     assert_eq!(diff(&map_before.groups, &load_map(&group_0).groups), []);
     repair_all(&mut group_0);
@@ -368,7 +375,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     ));
     assert!(
         put(&mut replica, 3, current_epoch).is_ok(),
-        "a stripe placed by the current map has no shard on node 5"
+        "the commit should succeed, because the current map places no shard on node 5"
     );
     group_0
         .run(ClusterCommand::AdmitNodes {

@@ -19,7 +19,8 @@ fn lifecycle_progress_is_monotonic() {
             other => panic!("{other:?}"),
         }
     };
-    let cursor = |name: &str| Some(ObjectKey::new(name).expect("a key"));
+    let cursor =
+        |name: &str| Some(ObjectKey::new(name).expect("the test's object key should be valid"));
     let started_scan = LifecycleScanProgress {
         midnight_ms: 5,
         bucket: BUCKET,

@@ -44,13 +44,13 @@ fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>
         }))
     };
     let entries: BTreeSet<String> = keys.iter().filter_map(key_or_common_prefix).collect();
-    let is_after_cursor = |entry: &&String| {
+    let is_after_start_key = |entry: &&String| {
         request
             .after
             .as_ref()
             .is_none_or(|start_after| *entry > start_after)
     };
-    let entries: Vec<String> = entries.iter().filter(is_after_cursor).cloned().collect();
+    let entries: Vec<String> = entries.iter().filter(is_after_start_key).cloned().collect();
     let limit = request.limit as usize;
     (
         entries.iter().take(limit).cloned().collect(),
@@ -153,12 +153,12 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     assert_eq!((page.entries.len(), page.has_more), (10, false));
     assert!(
         counting_table.seek_count.get() <= 14,
-        "{} seeks",
+        "listing 10 common prefixes took {} seeks",
         counting_table.seek_count.get()
     );
     assert!(
         counting_table.rows.get() <= 12,
-        "{} rows",
+        "listing 10 common prefixes read {} rows",
         counting_table.rows.get()
     );
 

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
 
-const NAMES: [&str; 4] = ["a", "a/b", "b", "ü"];
+const OBJECT_KEYS: [&str; 4] = ["a", "a/b", "b", "ü"];
 
 #[derive(Clone, Debug)]
 pub(super) enum Op {
@@ -67,7 +67,8 @@ pub(super) enum Op {
 }
 
 pub(super) fn ops(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
-    let (lease, name, etag_seed, precondition) = (1..3u64, 0..NAMES.len(), 0..3u64, 0..5usize);
+    let (lease, name, etag_seed, precondition) =
+        (1..3u64, 0..OBJECT_KEYS.len(), 0..3u64, 0..5usize);
     let upload = 0..4usize;
     let op = prop_oneof![
         8 => (lease.clone(), name.clone(), etag_seed.clone(), precondition.clone())
@@ -283,8 +284,8 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
     } = &mut command
         && manifest.size == 1
     {
-        // Derive the stripe id from the last command that shares the stripe, so that the id is not
-        // yet below the watermark.
+        // Derive the stripe id from the last command that shares the stripe, so that the stripe id
+        // stays at or above the watermark until that command.
         let last_command_id = CommandId {
             sequence: id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE + OBJECTS_PER_STRIPE
                 - 1,
@@ -301,7 +302,7 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
     command
 }
 
-/// A replica, its model, and the commands sent so far.
+/// A replica, the model that it is compared with, and the commands sent so far.
 struct Harness {
     replica: Replica,
     model: Model,
@@ -374,12 +375,12 @@ impl Harness {
         let reply = self.replica.apply(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
-            // The replica may differ in one case: it forgets a completed upload once the upload's
-            // object has been replaced and released.
-            let is_forgotten = matches!(expected, Ok(IndexDone::Completed { version, .. })
+            // The replica's reply may differ from the model's in one case: it forgets a completed
+            // upload once the upload's object has been replaced and released.
+            let is_completed_object_replaced = matches!(expected, Ok(IndexDone::Completed { version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
-                is_forgotten && reply == Err(IndexRejection::NoSuchUpload),
+                is_completed_object_replaced && reply == Err(IndexRejection::NoSuchUpload),
                 "{envelope:?}: got {reply:?}, expected {expected:?}"
             );
             self.model.replies.insert(envelope.id, reply);
@@ -422,7 +423,7 @@ impl Harness {
                 4 => Precondition::Version(
                     self.model
                         .objects
-                        .get(NAMES[key_index])
+                        .get(OBJECT_KEYS[key_index])
                         .map_or(id(9, 9), |(version, _, _)| *version),
                 ),
                 _ => Precondition::None,
@@ -438,7 +439,7 @@ impl Harness {
                 let id = id(lease, sequence);
                 let command = put_command(
                     id,
-                    NAMES[name],
+                    OBJECT_KEYS[name],
                     size,
                     etag(etag_seed),
                     build_precondition(name, etag_seed, precondition_kind),
@@ -456,15 +457,15 @@ impl Harness {
                     id(lease, sequence),
                     IndexCommand::DeleteObject {
                         bucket: BUCKET,
-                        key: key(NAMES[name]),
+                        key: key(OBJECT_KEYS[name]),
                         precondition,
                     },
                 )
             }
             Op::CreateUpload { lease, name } => {
                 let id = id(lease, sequence);
-                self.uploads.push((UploadId(id), NAMES[name]));
-                (id, create_upload_command(NAMES[name]))
+                self.uploads.push((UploadId(id), OBJECT_KEYS[name]));
+                (id, create_upload_command(OBJECT_KEYS[name]))
             }
             Op::PutPart {
                 lease,
@@ -509,7 +510,7 @@ impl Harness {
             }
             Op::Repack { lease, name } => {
                 let id = id(lease, sequence);
-                (id, repack_command(&self.replica, id, NAMES[name]))
+                (id, repack_command(&self.replica, id, OBJECT_KEYS[name]))
             }
             _ => return None,
         })
@@ -525,7 +526,7 @@ impl Harness {
     }
 
     fn assert_same_objects(&self) {
-        for name in NAMES {
+        for name in OBJECT_KEYS {
             let expected = self
                 .model
                 .objects

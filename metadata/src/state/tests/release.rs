@@ -30,7 +30,7 @@ fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
     assert_eq!(
         replica.readable_bytes("k", id(1, 1)),
         Some(25 * MIB),
-        "a read of lease 2 may still be running"
+        "the old version should stay readable while a read of lease 2 may still be running"
     );
     replica.publish_watermark(2, 0, replacement_index).unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 1)), None);
@@ -102,8 +102,8 @@ fn release_work_is_bounded_per_command_and_keeps_up_without_watermarks() {
         (0, 0)
     );
 
-    // Even if gateways rarely publish watermarks, the release queue holds only the items that their
-    // reads may still need.
+    // Even if gateways rarely publish watermarks, the release queue holds only the items that reads
+    // in progress may still need.
     for sequence in 3..2003 {
         replica
             .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))

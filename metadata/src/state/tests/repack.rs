@@ -182,7 +182,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     assert_eq!(
         replica.live_bytes().len(),
         2,
-        "the old stripe should stay for readers"
+        "the old stripe should be kept for reads in progress"
     );
     assert_eq!(
         replica.run(id(2, 3), stale_repack),

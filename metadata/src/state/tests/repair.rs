@@ -219,7 +219,7 @@ fn marking_slots_repaired_creates_epoch_without_moves() {
     assert_eq!(fences, [Fence::Epoch(Epoch(map_after_move.epoch.0 + 1))]);
 }
 
-/// Creates a replica at map epoch 5, in which slot 4 of placement group 0 moved. Two of the
+/// Creates a replica at map epoch 5. That epoch moved slot 4 of placement group 0. Two of the
 /// replica's three stripes have overrides for shards 3 and 4.
 fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
@@ -370,7 +370,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
 fn override_is_relocated_unless_it_changed_meanwhile() {
     let mut replica = replica_with_overrides();
     replica.fence(Fence::DisksClosed(vec![DiskId(60)]));
-    let spread_command = |shards: &[(u64, usize, u32, u32)]| {
+    let relocate_command = |shards: &[(u64, usize, u32, u32)]| {
         let relocation = |&(sequence, index, disk, new_disk): &(u64, usize, u32, u32)| {
             let index = ShardIndex::new(index).unwrap();
             (
@@ -388,16 +388,19 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     };
     // Nothing changes in these cases: the override points to another disk, the stripe is unknown,
     // the stripe has no overrides, or the new disk no longer accepts shards.
-    let no_op = spread_command(&[
+    let ineffective_command = relocate_command(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),
         (3, 3, 77, 50),
         (1, 3, 77, 60),
     ]);
-    assert_eq!(replica.run(id(0, 0), no_op), Ok(IndexDone::Done));
+    assert_eq!(
+        replica.run(id(0, 0), ineffective_command),
+        Ok(IndexDone::Done)
+    );
     for _ in 0..2 {
         assert_eq!(
-            replica.run(id(0, 0), spread_command(&[(1, 3, 77, 50)])),
+            replica.run(id(0, 0), relocate_command(&[(1, 3, 77, 50)])),
             Ok(IndexDone::Done),
             "the command should be idempotent"
         );

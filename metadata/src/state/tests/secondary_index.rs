@@ -48,7 +48,8 @@ fn stripe_rows(replica: &Replica) -> Vec<StripeRow> {
     }
 }
 
-/// Collects all pages of a `StripesAt` query. Returns `None` until the index has been backfilled.
+/// Returns the stripe ids from all pages of a `StripesAt` query. Returns `None` until the index has
+/// been backfilled.
 fn matching_stripes(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -227,7 +228,7 @@ impl Table for CountingTable<'_> {
 }
 
 #[test]
-fn disk_query_reads_only_that_disks_rows() {
+fn selector_query_reads_only_matching_rows() {
     let mut replica = Replica::new();
     backfill(&mut replica, 9);
     (1..=8000).for_each(|sequence| put(&mut replica, sequence));

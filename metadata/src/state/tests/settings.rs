@@ -59,10 +59,10 @@ fn object_lock_and_its_versioning_cannot_be_disabled() {
             Err(ClusterRejection::VersioningOff)
         );
     }
-    let vault = create_bucket(&mut group_0, "vault", locked_settings(Versioning::Enabled))
+    let locked_bucket = create_bucket(&mut group_0, "vault", locked_settings(Versioning::Enabled))
         .unwrap()
         .id;
-    let one_year_retention = DefaultRetention {
+    let one_year_default_retention = DefaultRetention {
         mode: RetentionMode::Compliance,
         count: 1,
         is_years: true,
@@ -75,21 +75,25 @@ fn object_lock_and_its_versioning_cannot_be_disabled() {
     assert_eq!(
         change_bucket(
             &mut group_0,
-            vault,
-            object_lock_change(Some(one_year_retention))
+            locked_bucket,
+            object_lock_change(Some(one_year_default_retention))
         ),
         Ok(ClusterSuccess::Done)
     );
     for versioning in [Versioning::Off, Versioning::Suspended] {
-        let reply = change_bucket(&mut group_0, vault, BucketChange::Versioning(versioning));
+        let reply = change_bucket(
+            &mut group_0,
+            locked_bucket,
+            BucketChange::Versioning(versioning),
+        );
         assert_eq!(reply, Err(ClusterRejection::CannotSuspendVersioning));
     }
     assert_eq!(
-        change_bucket(&mut group_0, vault, object_lock_change(None)),
+        change_bucket(&mut group_0, locked_bucket, object_lock_change(None)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
-        settings(&group_0, vault),
+        settings(&group_0, locked_bucket),
         locked_settings(Versioning::Enabled),
         "only the default retention should be removed"
     );

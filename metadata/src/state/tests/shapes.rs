@@ -1,4 +1,5 @@
-//! Tests of shortened stripes: their validation, the counts by shape, restriping, and the level.
+//! Tests of shortened stripes: their validation, the stripe counts by shape, restriping, and the
+//! feature level that enables them.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -7,12 +8,12 @@ use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::api::index::{IndexRejection, RestripedCopy, SlotMove};
 use tenfour_types::{DiskId, Level, Shape, ShardIndex};
 
-fn shorten(row: &mut StripeRow, data_shards: usize) {
+fn shorten_stripe(row: &mut StripeRow, data_shards: usize) {
     row.digests[data_shards..10].fill(StripeRow::OMITTED);
 }
 
-/// Stores an object in one stripe, whose row `change` may alter.
-fn put_with(
+/// Stores a one-stripe object, after applying `change` to its stripe row.
+fn put_with_row_change(
     replica: &mut Replica,
     sequence: u64,
     size: u64,
@@ -27,7 +28,7 @@ fn put_with(
 }
 
 /// Returns the numbers of 8+4 and of 10+4 stripes.
-fn counts(replica: &Replica) -> Option<[u64; 2]> {
+fn shape_counts(replica: &Replica) -> Option<[u64; 2]> {
     let IndexResponse::Shapes(counts) = replica.query(&IndexQuery::Shapes) else {
         panic!("unexpected response type")
     };
@@ -38,12 +39,12 @@ fn counts(replica: &Replica) -> Option<[u64; 2]> {
 fn rows_that_fit_no_shape_are_rejected() {
     let mut replica = Replica::new();
     let replies = [
-        put_with(&mut replica, 1, MIB + 1, |row| shorten(row, 1)),
-        put_with(&mut replica, 2, 9, |row| shorten(row, 0)),
-        put_with(&mut replica, 3, 9, |row| {
+        put_with_row_change(&mut replica, 1, MIB + 1, |row| shorten_stripe(row, 1)),
+        put_with_row_change(&mut replica, 2, 9, |row| shorten_stripe(row, 0)),
+        put_with_row_change(&mut replica, 3, 9, |row| {
             row.digests[4] = StripeRow::OMITTED;
         }),
-        put_with(&mut replica, 4, 9, |row| {
+        put_with_row_change(&mut replica, 4, 9, |row| {
             row.digests[13] = StripeRow::OMITTED;
         }),
     ];
@@ -52,7 +53,7 @@ fn rows_that_fit_no_shape_are_rejected() {
             .iter()
             .all(|reply| matches!(reply, Err(IndexRejection::Malformed(_))))
     );
-    put_with(&mut replica, 5, MIB, |row| shorten(row, 1)).unwrap();
+    put_with_row_change(&mut replica, 5, MIB, |row| shorten_stripe(row, 1)).unwrap();
 }
 
 #[test]
@@ -69,7 +70,7 @@ fn late_commit_gets_no_override_for_an_omitted_shard() {
         moves: moves.into(),
     });
     replica.fence(Fence::Epoch(epoch));
-    put_with(&mut replica, 1, 9, |row| shorten(row, 8)).unwrap();
+    put_with_row_change(&mut replica, 1, 9, |row| shorten_stripe(row, 8)).unwrap();
     let IndexResponse::Stripes(rows) = replica.query(&IndexQuery::Stripes {
         after: None,
         limit: 9,
@@ -88,21 +89,29 @@ fn late_commit_gets_no_override_for_an_omitted_shard() {
 fn counts_stay_exact_while_rows_change_on_both_sides_of_the_cursor() {
     let mut replica = Replica::new();
     for sequence in 10..610 {
-        put_with(&mut replica, sequence, 9, |_| {}).unwrap();
+        put_with_row_change(&mut replica, sequence, 9, |_| {}).unwrap();
     }
-    assert_eq!(counts(&replica), None);
+    assert_eq!(shape_counts(&replica), None);
     for step in 0..5 {
         replica
             .run(id(0, 0), IndexCommand::CountShapes { limit: 200 })
             .unwrap();
-        for (inserted, deleted) in [(1 + step, 10 + step), (700 + step, 600 + step)] {
-            put_with(&mut replica, inserted, 9, |row| shorten(row, 8)).unwrap();
+        for (inserted_sequence, deleted_sequence) in
+            [(1 + step, 10 + step), (700 + step, 600 + step)]
+        {
+            put_with_row_change(&mut replica, inserted_sequence, 9, |row| {
+                shorten_stripe(row, 8)
+            })
+            .unwrap();
             replica
-                .run(id(2, deleted), delete_command(&deleted.to_string()))
+                .run(
+                    id(2, deleted_sequence),
+                    delete_command(&deleted_sequence.to_string()),
+                )
                 .unwrap();
         }
         replica.release_all();
-        assert_eq!(counts(&replica), Some([2 + 2 * step, 598 - 2 * step]));
+        assert_eq!(shape_counts(&replica), Some([2 + 2 * step, 598 - 2 * step]));
     }
 }
 
@@ -127,7 +136,7 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
     let object = replica.object("parts");
     let mut restripe = |sequence, source, part, size| {
         let (mut stripes, extents) = stripes(id(1, sequence), size);
-        stripes.iter_mut().for_each(|row| shorten(row, 8));
+        stripes.iter_mut().for_each(|row| shorten_stripe(row, 8));
         let copy = RestripedCopy {
             source,
             part,
@@ -158,13 +167,13 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
     }
     restripe(9, id(1, 4), Some(5), 9).unwrap();
     assert_eq!(
-        counts(&replica),
+        shape_counts(&replica),
         Some([1, 2]),
-        "readers keep the old stripe"
+        "the old stripe should be kept for reads in progress"
     );
     replica.release_all();
     assert_eq!(
-        (counts(&replica), replica.object("parts")),
+        (shape_counts(&replica), replica.object("parts")),
         (Some([1, 1]), object)
     );
 }
@@ -178,26 +187,26 @@ fn map_allows_shortened_stripes_only_from_level_4() {
     group_0
         .run(ClusterCommand::BuildGroups { count: Some(8) })
         .unwrap();
-    let set = |node_losses| ClusterCommand::SetNodeLosses { node_losses };
-    let widths = |group_0: &GroupZero| {
+    let set_node_losses = |node_losses| ClusterCommand::SetNodeLosses { node_losses };
+    let data_shard_range = |group_0: &GroupZero| {
         let shapes = cluster_map(&group_0.table).unwrap().shapes();
         shapes.start().data_shards()..=shapes.end().data_shards()
     };
     assert_eq!(
-        group_0.run(set(1)),
+        group_0.run(set_node_losses(1)),
         Err(ClusterRejection::InvalidNodeLosses)
     );
-    assert_eq!(widths(&group_0), 10..=10);
+    assert_eq!(data_shard_range(&group_0), 10..=10);
     group_0
         .run(ClusterCommand::RaiseLevel { level: Level(4) })
         .unwrap();
-    assert_eq!(widths(&group_0), 1..=8);
-    for invalid in [0, 3] {
+    assert_eq!(data_shard_range(&group_0), 1..=8);
+    for invalid_node_losses in [0, 3] {
         assert_eq!(
-            group_0.run(set(invalid)),
+            group_0.run(set_node_losses(invalid_node_losses)),
             Err(ClusterRejection::InvalidNodeLosses)
         );
     }
-    group_0.run(set(2)).unwrap();
-    assert_eq!(widths(&group_0), 1..=2);
+    group_0.run(set_node_losses(2)).unwrap();
+    assert_eq!(data_shard_range(&group_0), 1..=2);
 }

@@ -92,30 +92,30 @@ fn sled_store(dir: &std::path::Path) -> SledStore {
 fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let memory_store = MemoryStore::new();
-    let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
+    let fjall_store = FjallStore::open(&dir.path().join("fjall")).unwrap();
     let sled = sled_store(&dir.path().join("sled"));
     let replies = apply_workload(&memory_store);
     assert!(replies.iter().filter(|reply| reply.is_ok()).count() > 1000);
-    assert!(replies == apply_workload(&fjall) && replies == apply_workload(&sled));
+    assert!(replies == apply_workload(&fjall_store) && replies == apply_workload(&sled));
     let snapshot = snapshot_bytes(&memory_store);
     assert!(snapshot.len() > 200_000);
-    assert!(snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled));
+    assert!(snapshot == snapshot_bytes(&fjall_store) && snapshot == snapshot_bytes(&sled));
 
     let expected_digest = memory_store.read(|table| digest(table)).unwrap();
     for (name, store) in [
         ("memory", &MemoryStore::new() as &dyn SnapshotTarget),
-        ("fjall", &fjall),
+        ("fjall", &fjall_store),
         ("sled", &sled),
     ] {
         let installed_digest = store.install_snapshot(&mut snapshot.as_slice());
         assert_eq!(installed_digest, expected_digest, "{name}");
         assert_eq!(store.digest(), expected_digest, "{name}");
     }
-    drop((fjall, sled));
-    let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
+    drop((fjall_store, sled));
+    let fjall_store = FjallStore::open(&dir.path().join("fjall")).unwrap();
     let sled = sled_store(&dir.path().join("sled"));
     assert!(
-        snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled),
+        snapshot == snapshot_bytes(&fjall_store) && snapshot == snapshot_bytes(&sled),
         "the snapshots should be unchanged after a restart"
     );
     let blob_dir = dir.path().join("sled/blobs");
@@ -126,7 +126,7 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     );
 }
 
-/// An object-safe view of a `Store`.
+/// A dyn-compatible subset of `Store`, so that the test can loop over different store types.
 trait SnapshotTarget {
     fn install_snapshot(&self, snapshot: &mut &[u8]) -> [u8; 16];
     fn digest(&self) -> [u8; 16];

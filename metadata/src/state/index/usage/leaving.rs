@@ -1,8 +1,8 @@
 //! Per-bucket usage of the *leaving* keys, which a pending split will move to the child group.
 //! Counting them in advance lets both groups know their usage as soon as the split takes effect.
 //!
-//! Invariant: the stored usage is the sum over those rows of the leaving keys that have been
-//! counted so far.
+//! Invariant: the stored usage is the sum over the leaving keys' rows that have been counted so
+//! far.
 
 use super::{
     CountProgress, UsageByBucket, UsageRow, count_uploads, count_versions, load_progress,
@@ -38,7 +38,7 @@ pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), Tab
     )
 }
 
-/// Discards the counts.
+/// Discards the usage counted for the leaving keys, and the counting progress.
 pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, _) in load_all_usage(table)? {
         table.remove(
@@ -226,8 +226,8 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
     Ok(())
 }
 
-/// Splits a quota share between parent and child. Each gets what it already uses, as far as the
-/// share allows, plus half of the unused share.
+/// Splits a quota share between parent and child. Each group gets its current usage (if the share
+/// is large enough), plus half of the unused share.
 fn split_share(
     share: Option<u64>,
     parent_used: u64,
