@@ -44,7 +44,7 @@ impl<'a> ReplicaDir<'a> {
     pub(super) fn staging_dir(&self) -> PathBuf {
         match self.is_mount_point {
             true => self.dir.join(STAGING_NAME),
-            false => self.dir.with_extension(STAGING_NAME),
+            false => self.dir.with_added_extension(STAGING_NAME),
         }
     }
 
@@ -80,7 +80,7 @@ impl<'a> ReplicaDir<'a> {
     pub(super) fn move_aside(&self, timestamp_s: u64) -> Result<PathBuf, RestoreError> {
         let name = format!("{MOVED_ASIDE_PREFIX}{timestamp_s}");
         if !self.is_mount_point {
-            let aside_path = self.dir.with_extension(name);
+            let aside_path = self.dir.with_added_extension(name);
             fs::rename(self.dir, &aside_path).map_err(|error| dir_error(self.dir, error))?;
             return Ok(aside_path);
         }
