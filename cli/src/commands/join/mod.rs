@@ -107,6 +107,10 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         bail!("--start requires systemd: omit it, and start the processes by other means");
     }
     let config_dir = std::path::absolute(&arguments.config_dir)?;
+    let can_use_systemd_units = has_systemd && config_dir == Path::new("/etc/tenfour");
+    if arguments.start && !can_use_systemd_units {
+        bail!("--start cannot be used with --into: the systemd units read only /etc/tenfour");
+    }
     let mut options = arguments.options()?;
     let request = BundleRequest {
         name: options.name.clone(),
@@ -192,7 +196,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         &arguments,
         &config_path,
         &roles,
-        has_systemd && config_dir == Path::new("/etc/tenfour"),
+        can_use_systemd_units,
     )?;
     print_next_steps(&mut output, &shared_config, this_host, &config_path);
     if arguments.json {
