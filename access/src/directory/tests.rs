@@ -60,7 +60,7 @@ impl MockStore {
         for (key, change) in changes.keys {
             match change {
                 KeyChange::Create(display_name) => {
-                    drop(self.keys.insert(key, (display_name, true)))
+                    drop(self.keys.insert(key, (display_name, true)));
                 }
                 KeyChange::Remove => drop(self.keys.remove(&key)),
                 KeyChange::Retire => self.keys.get_mut(&key).unwrap().1 = false,
@@ -68,7 +68,7 @@ impl MockStore {
                     self.keys.get_mut(&key).unwrap().1 = is_enabled;
                 }
                 KeyChange::Rename(display_name) => {
-                    self.keys.get_mut(&key).unwrap().0 = display_name
+                    self.keys.get_mut(&key).unwrap().0 = display_name;
                 }
             }
         }

@@ -55,7 +55,7 @@ impl Hosts {
             let config_dir = hosts.config_dir(host);
             fs::create_dir(&config_dir).expect("failed to create the host's directory");
             let write_file = |name: &str, text: &str| {
-                fs::write(config_dir.join(name), text).expect("failed to write the host's file")
+                fs::write(config_dir.join(name), text).expect("failed to write the host's file");
             };
             write_file(
                 "cluster.toml",

@@ -100,7 +100,7 @@ fn counts_stay_exact_while_rows_change_on_both_sides_of_the_cursor() {
             [(1 + step, 10 + step), (700 + step, 600 + step)]
         {
             put_with_row_change(&mut replica, inserted_sequence, 9, |row| {
-                shorten_stripe(row, 8)
+                shorten_stripe(row, 8);
             })
             .unwrap();
             replica

@@ -324,7 +324,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
         drop(disk_store);
         let mut old_journal = Vec::new();
         fixture.disk.corrupt(GENERATION_JOURNAL_FILE, |contents| {
-            old_journal.clone_from(contents)
+            old_journal.clone_from(contents);
         });
         let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
         copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
