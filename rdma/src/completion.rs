@@ -13,15 +13,15 @@ use tokio::sync::oneshot;
 /// READ's data has arrived, or a message is in the peer's receive queue. This does not imply
 /// durability.
 ///
-/// On `shm`, a completion costs a wake-up only if it is awaited. A caller that learns the outcome
-/// from the peer's next message need not await the completion, and may drop it at any time. The
-/// operation's memory is then released by whichever comes first: the connection's next event, a
-/// task waiting for pool memory, or one second passing.
+/// On `shm`, the peer wakes this process for a completion only if the completion is awaited. A
+/// caller that learns the outcome from the peer's next message need not await the completion, and
+/// may drop it at any time. The operation's memory is then released at the connection's next event,
+/// or as soon as a task waits for pool memory, and after one second at the latest.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
     /// Used to tell the connection that a task is waiting. `None` once the connection has been
     /// notified or the operation has completed.
-    interest: Option<CompletionNotifier>,
+    notifier: Option<CompletionNotifier>,
 }
 
 pub(crate) struct CompletionNotifier {
@@ -34,10 +34,7 @@ impl<T> Completion<T> {
         receiver: oneshot::Receiver<Result<T, OperationError>>,
         notifier: Option<CompletionNotifier>,
     ) -> Self {
-        Self {
-            receiver,
-            interest: notifier,
-        }
+        Self { receiver, notifier }
     }
 }
 
@@ -47,7 +44,7 @@ impl<T> Future for Completion<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let mut poll_result = Pin::new(&mut self.receiver).poll(context);
         if poll_result.is_pending()
-            && let Some(notifier) = self.interest.take()
+            && let Some(notifier) = self.notifier.take()
         {
             notifier
                 .connection
@@ -56,7 +53,7 @@ impl<T> Future for Completion<T> {
             poll_result = Pin::new(&mut self.receiver).poll(context);
         }
         poll_result.map(|result| {
-            self.interest = None;
+            self.notifier = None;
             result.unwrap_or(Err(OperationError::Flushed))
         })
     }

@@ -13,7 +13,8 @@ pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
 /// TTL for a grant that lasts until its connection ends. A grant is a peer's permission to access
 /// local memory.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
-/// Maximum outstanding operations per connection. Posting a further operation waits for space.
+/// Maximum outstanding operations per connection. At this limit, posting waits until an operation
+/// completes.
 pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
 /// Maximum number of received messages and immediate values that can be queued for `recv` on one
 /// connection. Beyond this, the sender gets a receiver-not-ready (RNR) error.
@@ -36,7 +37,7 @@ pub struct DomainConfig {
     pub providers: Vec<Provider>,
     /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
-    /// The key that peers must prove they have.
+    /// The shared secret with which peers authenticate.
     pub cluster_key: ClusterKey,
     /// Size of the registered memory in bytes, rounded up to 4 KiB. Only the part in use becomes
     /// resident.
@@ -85,8 +86,8 @@ impl DomainConfig {
 /// process's [`tenfour_types::TimeScale`] when the domain is opened.
 #[derive(Clone, Debug)]
 pub struct Tunables {
-    /// An operation fails with `RetryExceeded` if the peer has not executed it within this time,
-    /// counted from the completion of the preceding operations. On `verbs`, this is also the
+    /// An operation fails with `RetryExceeded` if the peer has not executed it within this time.
+    /// The time starts when the preceding operations have completed. On `verbs`, this is also the
     /// interval at which an idle connection probes the peer's device. Default 10 s.
     pub operation_timeout: Duration,
     /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
@@ -94,9 +95,10 @@ pub struct Tunables {
     /// Number of retries on a full receive queue before failing with `ReceiverNotReady`. Default
     /// 20.
     pub receiver_not_ready_retries: u32,
-    /// `shm` and `verbs`: how long to busy-poll before sleeping. Trades a whole core for latency,
-    /// which pays off between two busy processes with a core each. On a shared core, it delays
-    /// every step by this long. Defaults to the process-wide setting, initially zero.
+    /// `shm` and `verbs`: how long to busy-poll before sleeping. Busy polling lowers latency but
+    /// uses a whole core. It pays off if both processes are busy and each has its own core. If they
+    /// share a core, it delays every step by this duration. Defaults to the process-wide setting,
+    /// initially zero.
     pub busy_poll: Duration,
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
     /// process-wide setting, initially [`TRAFFIC_CLASS`].
@@ -107,8 +109,8 @@ pub struct Tunables {
     pub service_level: u8,
 }
 
-/// Default traffic class: DSCP 26 with ECN. Vendors' RoCE guides map it to lossless priority 3;
-/// other networks treat it as best effort.
+/// Default traffic class: DSCP 26 with ECN. Networks configured according to vendors' RoCE guides
+/// map it to lossless priority 3. Other networks treat it as best effort.
 pub const TRAFFIC_CLASS: u8 = 26 << 2 | 2;
 /// Number of InfiniBand service levels.
 pub const SERVICE_LEVELS: u8 = 16;

@@ -13,13 +13,13 @@ use tokio::time::timeout;
 
 impl Domain {
     /// Returns the peer's advertised endpoints that are usable from this host, in the order to try
-    /// them. Providers stay in the order in which the peer advertised them. Within one provider,
-    /// endpoints that match this host's network interfaces come first. Callers vary `rotation` to
-    /// spread connections over equally good endpoints.
+    /// them. The peer's order of providers is preserved. Within one provider, endpoints that match
+    /// this host's network interfaces come first. Callers vary `start_index` to spread connections
+    /// over equally good endpoints.
     pub fn candidate_endpoints(
         &self,
         advertised_endpoints: &[String],
-        rotation: usize,
+        start_index: usize,
     ) -> Vec<Endpoint> {
         let candidates = advertised_endpoints
             .iter()
@@ -31,7 +31,7 @@ impl Domain {
             usable_candidates
                 .map(|candidate| candidate.endpoint)
                 .collect(),
-            rotation,
+            start_index,
         )
     }
 

@@ -1,4 +1,5 @@
-//! The public connection type: an RC queue pair with async operations and owned buffers.
+//! The public connection type: a reliable connected (RC) queue pair with async operations and owned
+//! buffers.
 
 use crate::completion::{Completion, CompletionNotifier};
 use crate::config::MESSAGE_BYTES_MAX;
@@ -33,19 +34,19 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// One end of a reliable, ordered connection. Clones share it, and dropping the last one closes it.
 #[derive(Clone)]
 pub struct Connection {
-    handle: Arc<OpenLink>,
+    open_link: Arc<OpenLink>,
 }
 
 impl Connection {
     pub(crate) fn new(link: OpenLink) -> Self {
         Self {
-            handle: Arc::new(link),
+            open_link: Arc::new(link),
         }
     }
 
     #[cfg(all(test, feature = "verbs"))]
     pub(crate) fn link(&self) -> &Link {
-        &self.handle.link
+        &self.open_link.link
     }
 
     /// Allows the peer to WRITE to exactly this range of the buffer, over this connection. On
@@ -63,7 +64,7 @@ impl Connection {
                 buffer,
             });
         }
-        let link = &self.handle.link;
+        let link = &self.open_link.link;
         let key_allocator = link.key_allocator(buffer.adopted_memory().cloned());
         let grant = grant_write(&queue_pair.grants, buffer, range, ttl, key_allocator)?;
         link.schedule_expiry(ttl);
@@ -85,7 +86,7 @@ impl Connection {
         if self.needs_copy(&source) || queue_pair.payload_cipher().is_some() {
             return Err(GrantError::NotShared);
         }
-        let link = &self.handle.link;
+        let link = &self.open_link.link;
         let key_allocator = link.key_allocator(source.adopted_memory().cloned());
         let grant = grant_read(&queue_pair.grants, &source, range, ttl, key_allocator)?;
         link.schedule_expiry(ttl);
@@ -131,7 +132,7 @@ impl Connection {
         if self.provider() != Provider::Verbs || queue_pair.payload_cipher().is_some() {
             return Err(GrantError::NotShared);
         }
-        let link = &self.handle.link;
+        let link = &self.open_link.link;
         let key_allocator = link.key_allocator(Some(region.adopted_memory().clone()));
         let grant = grant_device(
             &queue_pair.grants,
@@ -163,13 +164,13 @@ impl Connection {
     }
 
     /// Whether `source` can be used for a WRITE without being copied into the pool. Pool memory
-    /// always can. Memory outside the pool never can on `shm`. On `verbs`, it can if the device is
-    /// able to register it. In addition, a connection that encrypts payloads accepts only whole,
-    /// exclusively owned buffers.
+    /// needs no copy. Memory outside the pool must always be copied on `shm`. On `verbs`, it must
+    /// be copied if the device cannot register it. In addition, a connection that encrypts payloads
+    /// accepts only whole, exclusively owned buffers.
     pub fn can_send_in_place(&self, source: &Frozen) -> bool {
         !self.needs_copy(source)
             && self
-                .handle
+                .open_link
                 .link
                 .register_host_memory(source.adopted_memory())
                 .is_ok()
@@ -178,7 +179,7 @@ impl Connection {
     /// Whether `source` must be copied before this connection can send it. On `shm`, peers can map
     /// only the pool. With payload encryption, shared bytes must not be encrypted in place.
     fn needs_copy(&self, source: &Frozen) -> bool {
-        (source.is_host() && matches!(self.handle.link, Link::Shm(_)))
+        (source.is_host() && matches!(self.open_link.link, Link::Shm(_)))
             || (self.queue_pair().payload_cipher().is_some() && !source.is_exclusively_owned())
     }
 
@@ -216,7 +217,7 @@ impl Connection {
         if self.queue_pair().payload_cipher().is_some() {
             return Err(OperationError::LocalProtection);
         }
-        self.handle
+        self.open_link
             .link
             .register_host_memory(buffer.adopted_memory())?;
         let (sender, receiver) = oneshot::channel();
@@ -295,7 +296,7 @@ impl Connection {
                 Ok(Some(received)) => return Ok(received),
                 Ok(None) => {}
                 Err(error) => self
-                    .handle
+                    .open_link
                     .link
                     .fail(ConnectionError::Rejected(error), OperationError::Flushed),
             }
@@ -317,7 +318,7 @@ impl Connection {
     }
 
     pub fn provider(&self) -> Provider {
-        self.handle.link.provider()
+        self.open_link.link.provider()
     }
 
     /// Returns a value that is unique to this encrypted connection and known only to its two ends.
@@ -332,8 +333,8 @@ impl Connection {
         self.channel_binding().is_some()
     }
 
-    /// Whether this end requested encryption. If it did and the peer supports encryption, the
-    /// connection is encrypted, unless the handshake was tampered with.
+    /// Whether this end requested encryption. If it did, an unencrypted connection means that the
+    /// peer does not support encryption, or that the handshake was tampered with.
     pub fn requested_encryption(&self) -> bool {
         self.queue_pair()
             .protection
@@ -342,10 +343,10 @@ impl Connection {
     }
 
     /// Returns the file descriptor that the peer watches to detect that this process has exited. A
-    /// forked child inherits the descriptor, so a killed parent appears alive for as long as the
-    /// child keeps it open.
+    /// forked child inherits the descriptor, so a killed parent appears alive until the child
+    /// closes the descriptor.
     pub fn liveness_fd(&self) -> BorrowedFd<'_> {
-        self.handle.link.liveness_fd()
+        self.open_link.link.liveness_fd()
     }
 
     /// Returns an id that is unique in this process.
@@ -373,20 +374,20 @@ impl Connection {
     /// notifies the peer. Waits briefly for the peer to stop using this process's memory. Memory
     /// that the peer can still access stays in quarantine (it is not reused).
     pub async fn close(&self) {
-        let link = &self.handle.link;
+        let link = &self.open_link.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
         // On timeout, the memory stays in quarantine until the peer releases it.
         let _ = timeout(CLOSE_TIMEOUT.scaled(), link.wait_for_shutdown()).await;
     }
 
     fn queue_pair(&self) -> &QueuePair {
-        self.handle.link.queue_pair()
+        self.open_link.link.queue_pair()
     }
 
     fn completion_notifier(&self, sequence: u64) -> Option<CompletionNotifier> {
-        match self.handle.link {
+        match self.open_link.link {
             Link::Shm(_) => Some(CompletionNotifier {
-                connection: self.handle.clone(),
+                connection: self.open_link.clone(),
                 sequence,
             }),
             Link::Tcp(_) => None,
@@ -401,20 +402,20 @@ impl Connection {
         if !is_usable_source || source.len() > destination.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
-        self.handle
+        self.open_link
             .link
             .register_host_memory(source.adopted_memory())
     }
 
     async fn post_chain<const N: usize>(
         &self,
-        chain: [(Operation, Completer); N],
+        leading_operations: [(Operation, Completer); N],
         last_operation: Operation,
     ) -> Result<Completion<()>, OperationError> {
         let (sender, receiver) = oneshot::channel();
         let sequence = self
             .post(
-                chain
+                leading_operations
                     .into_iter()
                     .chain([(last_operation, Completer::Unit(sender))]),
             )
@@ -425,14 +426,14 @@ impl Connection {
         ))
     }
 
-    /// Posts a chain of operations, without other operations in between, and notifies the peer
-    /// once. Returns the sequence number that identifies the chain's completion.
+    /// Posts a chain of operations as one contiguous batch, and notifies the peer once. Returns the
+    /// sequence number that identifies the chain's completion.
     async fn post(
         &self,
         chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
     ) -> Result<u64, OperationError> {
         let chain = chain.into_iter();
-        let (link, send_queue) = (&self.handle.link, &self.queue_pair().send_queue);
+        let (link, send_queue) = (&self.open_link.link, &self.queue_pair().send_queue);
         if let Some(cipher) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
             let queue_entry_count = sealed::queue_entry_count(&chain);
@@ -442,8 +443,8 @@ impl Connection {
             let reservation = send_queue.reserve(queue_entry_count).await?;
             // Hold the guard while posting, so that operations are posted in the order in which
             // they are encrypted.
-            let mut seal_guard = cipher.lock_for_encryption();
-            let sequence = link.post(sealed::seal(&mut seal_guard, chain)?.into_iter())?;
+            let mut encryption_guard = cipher.lock_for_encryption();
+            let sequence = link.post(sealed::seal(&mut encryption_guard, chain)?.into_iter())?;
             reservation.commit();
             return Ok(sequence);
         }

@@ -1,5 +1,5 @@
-//! A domain: one registered pool, the providers for its connections, and a watchdog that enforces
-//! operation timeouts.
+//! A domain consists of one pool of registered memory, the providers for its connections, and a
+//! watchdog that enforces operation timeouts.
 //!
 //! Pool memory can be used on any of the domain's connections, so the shards of one stripe may
 //! reach some peers over shared memory and others over TCP. The `shm` module describes what peers
@@ -67,11 +67,11 @@ impl Domain {
             local_end: LocalEnd { config, pool },
             links: Mutex::default(),
         });
-        let weak_state = Arc::downgrade(&shared);
+        let weak_shared = Arc::downgrade(&shared);
         shared.local_end.pool.set_reclaim_callback(move || {
-            let state = weak_state.upgrade();
-            let links = state.map(|state| {
-                state
+            let shared = weak_shared.upgrade();
+            let links = shared.map(|shared| {
+                shared
                     .links
                     .lock()
                     .entries
@@ -217,7 +217,7 @@ impl Drop for ConnectionReservation {
 /// closes the connection.
 pub(crate) struct OpenLink {
     pub(crate) link: Link,
-    /// Keeps the domain, and so its watchdog, alive.
+    /// Keeps the domain and its watchdog alive.
     _domain: Domain,
 }
 

@@ -1,6 +1,6 @@
 //! Fabric endpoints: `shm:/path/fabric.sock`, `tcp:127.0.0.1:7001`, `verbs:10.77.0.1:7001`, or with
 //! a host name, `tcp:node-4.lan:7001`. Every build can parse all of them; [`Provider::check_available`]
-//! says which it can use.
+//! reports whether this build and host can use a provider.
 
 pub(crate) mod advertised;
 pub(crate) mod resolve;

@@ -1,4 +1,4 @@
-//! The fabric's errors: one enum per kind of call. Each says whether a retry can help.
+//! The fabric's errors: one enum per kind of call. Each has an `is_retryable` method.
 
 use crate::wire::PlainTextRejected;
 use crate::{Buffer, HandshakeError, Provider, Unavailable};
@@ -9,8 +9,8 @@ use thiserror::Error;
 /// afterwards, unless the variant says that nothing was posted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperationError {
-    /// The peer has not granted this access: the key, range, right or connection is wrong, or the
-    /// grant was revoked, sealed or has expired.
+    /// The peer has not granted this access: the key, range, access right or connection is wrong,
+    /// or the grant was revoked, sealed or has expired.
     #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
     /// The memory belongs to another domain, or is too short for the operation. Nothing was posted.
@@ -128,7 +128,7 @@ impl GrantError {
     }
 }
 
-/// A failed write grant. It holds the buffer, so that the caller gets the buffer back.
+/// A failed write grant, which hands the buffer back to the caller.
 #[derive(Debug, Error)]
 #[error("{error}")]
 pub struct WriteGrantError {

@@ -3,7 +3,7 @@
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
 //! input could be decoded. Input that is protected by a MAC is also tried with a valid MAC, because
-//! even a peer that has the key must not be able to cause harm.
+//! the decoders must also withstand malformed input from an authenticated peer.
 
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_first_message};
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
@@ -73,7 +73,7 @@ pub fn setup(bytes: &[u8]) -> bool {
         return false;
     };
     let key = ClusterKey::from_bytes([3; 32]);
-    let decodes_unmodified = bytes
+    let is_raw_input_valid = bytes
         .first_chunk::<SETUP_BYTES>()
         .is_some_and(|message_bytes| check_setup_round_trip(message_bytes, &key));
     let mut message_with_valid_mac = [0; SETUP_BYTES];
@@ -82,7 +82,7 @@ pub fn setup(bytes: &[u8]) -> bool {
         .iter_mut()
         .zip(signed_bytes.iter().chain(mac.as_bytes()))
         .for_each(|(output_byte, byte)| *output_byte = *byte);
-    check_setup_round_trip(&message_with_valid_mac, &key) | decodes_unmodified
+    check_setup_round_trip(&message_with_valid_mac, &key) | is_raw_input_valid
 }
 
 fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
@@ -117,7 +117,7 @@ pub fn opening(bytes: &[u8]) -> bool {
                 assert_eq!(
                     [&first_message, input].concat(),
                     bytes,
-                    "the parser must consume exactly the bytes of the opening message"
+                    "the parser must consume exactly the bytes of the handshake's first message"
                 );
                 true
             }
@@ -288,7 +288,7 @@ mod tests {
         replay(
             "rdma_descriptor",
             descriptor,
-            &descriptors.map(|(name, descriptor_value)| (name, descriptor_value.encode().to_vec())),
+            &descriptors.map(|(name, seed_descriptor)| (name, seed_descriptor.encode().to_vec())),
         );
     }
 

@@ -15,8 +15,8 @@
 //!
 //! The two ends can then encrypt the rest of the stream ([`Session::encrypt`]). They use TLS 1.3 if
 //! both nonces carry the TLS flag. Otherwise they use the legacy key exchange, in which the nonces
-//! serve as X25519 public keys. Callers negotiate whether to encrypt in their own authenticated
-//! messages.
+//! serve as X25519 public keys. The handshake does not decide whether to encrypt: callers negotiate
+//! that in their own authenticated messages.
 //!
 //! The handshake has no timeout of its own; the caller must set one (the fabric uses 5 s).
 
@@ -47,16 +47,16 @@ const FIRST_MESSAGE_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 /// Flag in the last byte of a nonce, set if the sender supports TLS.
 ///
 /// Older releases tolerate the flag. Release be64bb09 uses an X25519 public key as its nonce, so it
-/// never sets this bit, and ignores it on receipt (RFC 7748, section 5). Release d270f17 sends
-/// random bytes and may set the bit by chance, but never encrypts.
-const SUPPORTS_TLS: u8 = 0x80;
-const TLS_TIMEOUT: Duration = Duration::from_secs(5);
+/// never sets this bit, and ignores the bit in a peer's nonce (RFC 7748, section 5). Release
+/// d270f17 sends random bytes and may set the bit by chance, but never encrypts.
+const SUPPORTS_TLS_FLAG: u8 = 0x80;
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
 
 static USES_LEGACY_RECORDS: AtomicBool = AtomicBool::new(false);
 
-/// Makes this process's later handshakes select the legacy records, so that `tenfour bench fabric`
-/// can compare them with TLS. Both ends must have the same setting.
+/// Makes this process's later handshakes select the legacy (pre-TLS) encryption format, so that
+/// `tenfour bench fabric` can compare it with TLS. Both ends must have the same setting.
 pub fn use_legacy_records(is_legacy: bool) {
     USES_LEGACY_RECORDS.store(is_legacy, Ordering::Relaxed);
 }
@@ -189,7 +189,7 @@ impl Session {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        if self.peer_nonce[NONCE_BYTES - 1] & SUPPORTS_TLS == 0 {
+        if self.peer_nonce[NONCE_BYTES - 1] & SUPPORTS_TLS_FLAG == 0 {
             let secret = self
                 .ephemeral_key
                 .agree(&self.peer_nonce, self.key.expose());
@@ -200,7 +200,7 @@ impl Session {
         // Box the future, since rustls's state would otherwise add kilobytes to every caller's
         // future.
         let tls_handshake = Box::pin(Tls::establish(stream, self.key.expose(), self.is_initiator));
-        let tls = timeout(TLS_TIMEOUT.scaled(), tls_handshake)
+        let tls = timeout(TLS_HANDSHAKE_TIMEOUT.scaled(), tls_handshake)
             .await
             .map_err(io::Error::from)??;
         Ok(KeyExchange::Tls(Box::new(
@@ -299,7 +299,7 @@ fn build_first_message(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), Hand
     let ephemeral_key = EphemeralKeyPair::generate().map_err(rng_error)?;
     bytes.extend_from_slice(&ephemeral_key.public_key);
     if !USES_LEGACY_RECORDS.load(Ordering::Relaxed) {
-        bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS;
+        bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS_FLAG;
     }
     bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
     bytes.extend_from_slice(hello);
@@ -468,14 +468,17 @@ mod tests {
                 };
                 session.unwrap().into_channel(&mut left).await.unwrap()
             };
-            let (new_channel, legacy_channel) = tokio::join!(
+            let (current_release_channel, legacy_channel) = tokio::join!(
                 current_release_handshake,
                 run_legacy_handshake(&mut right, &key, !is_initiator)
             );
-            assert_eq!(new_channel.channel_binding, legacy_channel.channel_binding);
+            assert_eq!(
+                current_release_channel.channel_binding,
+                legacy_channel.channel_binding
+            );
             for (mut sealer, mut opener) in [
-                (new_channel.sealer, legacy_channel.opener),
-                (legacy_channel.sealer, new_channel.opener),
+                (current_release_channel.sealer, legacy_channel.opener),
+                (legacy_channel.sealer, current_release_channel.opener),
             ] {
                 let (mut record, mut plaintext) = (Vec::new(), [0; 4]);
                 sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
@@ -493,7 +496,11 @@ mod tests {
     #[tokio::test]
     async fn clearing_the_tls_flag_in_transit_fails_the_handshake() {
         let key = ClusterKey::generate();
-        for mask in [[SUPPORTS_TLS, 0], [0, SUPPORTS_TLS], [SUPPORTS_TLS; 2]] {
+        for flags_to_clear in [
+            [SUPPORTS_TLS_FLAG, 0],
+            [0, SUPPORTS_TLS_FLAG],
+            [SUPPORTS_TLS_FLAG; 2],
+        ] {
             let ((mut left, mut relay_left), (mut relay_right, mut right)) =
                 (duplex(4096), duplex(4096));
             let relay = async move {
@@ -502,10 +509,10 @@ mod tests {
                     [0; FIRST_MESSAGE_HEADER_BYTES + 32],
                 );
                 relay_left.read_exact(&mut request).await.unwrap();
-                request[FIRST_MESSAGE_HEADER_BYTES - 3] &= !mask[0];
+                request[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[0];
                 relay_right.write_all(&request).await.unwrap();
                 relay_right.read_exact(&mut response).await.unwrap();
-                response[FIRST_MESSAGE_HEADER_BYTES - 3] &= !mask[1];
+                response[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[1];
                 relay_left.write_all(&response).await.unwrap();
             };
             let results = tokio::join!(
@@ -515,7 +522,7 @@ mod tests {
             );
             assert!(
                 matches!(results, (Err(HandshakeError::WrongKey), Err(_), ())),
-                "{mask:?}"
+                "{flags_to_clear:?}"
             );
         }
     }

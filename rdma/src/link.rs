@@ -32,7 +32,7 @@ impl Link {
         }
     }
 
-    /// Returns a descriptor that the kernel closes when this process exits.
+    /// Returns a file descriptor that the kernel closes when this process exits.
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Shm(link) => link.liveness_fd(),
@@ -52,7 +52,8 @@ impl Link {
     }
 
     /// Tells the provider that a task is waiting for the operation with this sequence number. A
-    /// number greater than that of the last posted operation means all posted operations.
+    /// number beyond the last posted operation, such as `u64::MAX`, stands for all posted
+    /// operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),

@@ -38,8 +38,8 @@ impl Domain {
         Listener::bind(self.clone(), listen_endpoint).await
     }
 
-    /// Listens on all of `endpoints`, and returns the first failure with its endpoint. Two kinds of
-    /// failure are only logged, and their endpoints skipped:
+    /// Listens on all of `endpoints`. On failure, returns the first error and its endpoint. Two
+    /// kinds of failure are only logged, and their endpoints skipped:
     ///
     /// - any failure of an optional endpoint;
     /// - an address that this host does not have (a network port may be down), provided that
@@ -218,7 +218,7 @@ impl Stream {
 impl Stream {
     /// Returns whether the peer closes the stream without sending anything. Health checks of load
     /// balancers and supervisors do this.
-    async fn is_probe(&self) -> bool {
+    async fn is_port_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
             _ => false,
@@ -264,13 +264,13 @@ async fn accept_loop(
         let log_limiter = Arc::clone(&log_limiter);
         tokio::spawn(async move {
             let handshake_future = timeout(HANDSHAKE_TIMEOUT.scaled(), async {
-                if stream.is_probe().await {
+                if stream.is_port_probe().await {
                     Ok(None)
                 } else {
                     handshake(domain, stream).await.map(Some)
                 }
             });
-            let failure_reason_future = unauthenticated_peer.unless_evicted(async {
+            let authentication_future = unauthenticated_peer.unless_evicted(async {
                 match handshake_future.await {
                     Ok(Ok(Some(incoming_connection))) => {
                         drop(incoming_tx.send(incoming_connection).await);
@@ -286,7 +286,7 @@ async fn accept_loop(
             });
             let eviction_reason =
                 || Some("evicted: too many unauthenticated connections".to_owned());
-            if let Some(reason) = failure_reason_future.await.unwrap_or_else(eviction_reason)
+            if let Some(reason) = authentication_future.await.unwrap_or_else(eviction_reason)
                 && let Some(suppressed_count) = log_limiter.lock().admit(&reason, Instant::now())
             {
                 tracing::warn!(
@@ -410,9 +410,9 @@ impl IncomingConnection {
     }
 
     /// Accepts the connection into `domain` instead of the listener's domain, so that the peer can
-    /// reach only the memory of `domain`. This isolates `shm` peers from each other, which the
-    /// provider cannot do within one domain. For `verbs`, pass the listener's domain, because a
-    /// `verbs` connection cannot leave the protection domain in which its request arrived.
+    /// reach only the memory of `domain`. Separate domains are the only way to isolate `shm` peers
+    /// from each other. For `verbs`, pass the listener's domain, because a `verbs` connection
+    /// cannot leave the protection domain in which its request arrived.
     pub async fn accept_into(
         self,
         domain: &Domain,
@@ -480,8 +480,8 @@ impl IncomingConnection {
         let reject_future = self
             .stream
             .reject(self.domain.local_end(), &self.session.key);
-        let timed_reject = timeout(HANDSHAKE_TIMEOUT.scaled(), reject_future);
-        if let Ok(Err(error)) = timed_reject.await {
+        let reject_with_timeout = timeout(HANDSHAKE_TIMEOUT.scaled(), reject_future);
+        if let Ok(Err(error)) = reject_with_timeout.await {
             tracing::debug!(%error, "failed to tell the peer that its fabric connection was rejected");
         }
     }
@@ -512,7 +512,10 @@ mod tests {
             let (server, _) = listener.accept().await.unwrap();
             client.write_all(payload).await.unwrap();
             drop(client);
-            assert_eq!(Stream::Tcp(server).is_probe().await, payload.is_empty());
+            assert_eq!(
+                Stream::Tcp(server).is_port_probe().await,
+                payload.is_empty()
+            );
         }
     }
 

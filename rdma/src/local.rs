@@ -62,7 +62,8 @@ impl LocalEnd {
         }
     }
 
-    /// Builds the rejection for a plaintext-only peer when encryption is required.
+    /// Builds the message that rejects a peer because this end requires encryption and the peer
+    /// does not support it.
     pub(crate) fn plain_text_rejection(&self, provider: Provider) -> Setup {
         Setup {
             encryption: EncryptionOffer::Required,

@@ -411,14 +411,14 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         access_key,
         "--secret-key",
     ];
-    let minimal_args = ["--ranks", "0", "--tenants", "0"];
+    let skip_workloads_args = ["--ranks", "0", "--tenants", "0"];
     run_bench_expecting_success(
         &[
             &endpoint_args[..],
             &[secret_key],
             &data_set_args,
             &training_args,
-            &minimal_args,
+            &skip_workloads_args,
         ]
         .concat(),
     );
@@ -435,7 +435,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
             &endpoint_args[..],
             &["wrong"],
             &data_set_args,
-            &minimal_args,
+            &skip_workloads_args,
         ]
         .concat(),
     )
@@ -452,18 +452,18 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
 
 #[test]
 fn missing_prerequisites_are_reported() {
-    let error_output_of = |arguments: &[&str]| {
+    let stderr_of_failed_run = |arguments: &[&str]| {
         let output = run_bench(arguments).1;
         assert!(!output.status.success(), "{arguments:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    assert!(error_output_of(&["rdma"]).contains("--data DIR"));
-    assert!(error_output_of(&["rdma", "--data", "/nowhere"]).contains("no cluster found"));
+    assert!(stderr_of_failed_run(&["rdma"]).contains("--data DIR"));
+    assert!(stderr_of_failed_run(&["rdma", "--data", "/nowhere"]).contains("no cluster found"));
     assert!(
-        error_output_of(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"])
+        stderr_of_failed_run(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"])
             .contains("at most 64MiB")
     );
-    let short_rounds_error = error_output_of(&[
+    let short_rounds_error = stderr_of_failed_run(&[
         "rdma",
         "--data",
         "/nowhere",
@@ -477,8 +477,8 @@ fn missing_prerequisites_are_reported() {
             && short_rounds_error.contains("at least 500 ms"),
         "{short_rounds_error}"
     );
-    assert!(error_output_of(&["train"]).contains("--data DIR"));
-    assert!(error_output_of(&["train", "--part", "1MiB"]).contains("parts of at least 5MiB"));
-    assert!(error_output_of(&["train", "--image-size", "0"]).contains("--image-size"));
-    assert!(error_output_of(&["train", "--checkpoint", "0"]).contains("--ranks 0"));
+    assert!(stderr_of_failed_run(&["train"]).contains("--data DIR"));
+    assert!(stderr_of_failed_run(&["train", "--part", "1MiB"]).contains("parts of at least 5MiB"));
+    assert!(stderr_of_failed_run(&["train", "--image-size", "0"]).contains("--image-size"));
+    assert!(stderr_of_failed_run(&["train", "--checkpoint", "0"]).contains("--ranks 0"));
 }

@@ -2,10 +2,11 @@
 //! read.
 //!
 //! The change log is stored next to the tables. A commit records its keys here before it changes
-//! the tables. The log is never synced, and a record that cannot be written is skipped. Losing
-//! records is safe: each record states which entries it covers, and [`ChangeLog::changed_since`]
-//! succeeds only if every requested entry is covered. After a crash, the entries replayed from the
-//! Raft log are recorded again. The oldest files are deleted to bound the size.
+//! the tables. The change log is never synced, and a record that cannot be written is skipped.
+//! Losing records is safe: each record states which Raft log entries it covers, and
+//! [`ChangeLog::changed_since`] succeeds only if every requested entry is covered. After a crash,
+//! the entries replayed from the Raft log are recorded again. The oldest files are deleted to limit
+//! the change log's size.
 //!
 //! ```text
 //! DIR/<first entry, 16 hexadecimal digits>
@@ -29,9 +30,9 @@ const RECORD_HEADER_BYTES: usize = 28;
 const HASH_BYTES: usize = 8;
 const KEY_HEADER_BYTES: usize = 5;
 /// Size at which a new file is started.
-const FILE_BYTES: usize = 16 << 20;
-/// Maximum number of files. If the changes since the last backup need more, the next backup is a
-/// full one.
+const FILE_ROTATION_BYTES: usize = 16 << 20;
+/// Maximum number of files. If the changes since the last backup need more files, the next backup
+/// is a full one.
 const FILES_MAX: usize = 32;
 
 /// The change log of one group.
@@ -45,7 +46,8 @@ pub(super) struct ChangeLog {
 struct CurrentFile {
     /// The file being appended to, and its length.
     file: Option<(File, usize)>,
-    has_failed: bool,
+    /// Suppresses repeated warnings until a write succeeds.
+    last_write_failed: bool,
 }
 
 impl ChangeLog {
@@ -54,7 +56,7 @@ impl ChangeLog {
         Self {
             dir,
             current_file: Mutex::default(),
-            max_file_bytes: FILE_BYTES,
+            max_file_bytes: FILE_ROTATION_BYTES,
         }
     }
 
@@ -62,11 +64,11 @@ impl ChangeLog {
     pub(super) fn record(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
         let mut current_file = self.current_file.lock();
         match self.append(&mut current_file, log_indexes, changes) {
-            Ok(()) => current_file.has_failed = false,
+            Ok(()) => current_file.last_write_failed = false,
             Err(error) => {
                 // Start a new file, because readers stop at a torn record.
                 current_file.file = None;
-                if !std::mem::replace(&mut current_file.has_failed, true) {
+                if !std::mem::replace(&mut current_file.last_write_failed, true) {
                     tracing::warn!(
                         directory = %self.dir.display(),
                         %error,
@@ -108,23 +110,24 @@ impl ChangeLog {
         let files = self.list_files()?;
         // Files that start at or after `first_index` were written before a crash. Remove them,
         // because their entries will be recorded again.
-        let earlier_count = files
+        let earlier_file_count = files
             .iter()
             .take_while(|(file_first_index, _)| *file_first_index < first_index)
             .count();
-        let surplus_count = (earlier_count + 1).saturating_sub(FILES_MAX);
+        let excess_file_count = (earlier_file_count + 1).saturating_sub(FILES_MAX);
         files
             .iter()
-            .take(surplus_count)
-            .chain(files.iter().skip(earlier_count))
+            .take(excess_file_count)
+            .chain(files.iter().skip(earlier_file_count))
             .try_for_each(remove_if_exists)?;
         let mut file = File::create(self.dir.join(format!("{first_index:016x}")))?;
         file.write_all(&header())?;
         Ok(file)
     }
 
-    /// Returns the keys changed by the entries in `(base_index, last_index]`, and possibly by
-    /// adjacent entries. Returns `None` unless all entries in that range were recorded.
+    /// Returns the keys changed by the entries in `(base_index, last_index]`. The result may also
+    /// include keys changed by adjacent entries. Returns `None` unless all entries in that range
+    /// were recorded.
     pub(super) fn changed_since(
         &self,
         base_index: u64,
@@ -138,9 +141,9 @@ impl ChangeLog {
             .iter()
             .rposition(|(first_index, _)| *first_index <= base_index.saturating_add(1))
             .unwrap_or(0);
-        let (mut last_covered_entry, mut open_files) = (base_index, Vec::new());
+        let (mut last_covered_index, mut open_files) = (base_index, Vec::new());
         for (_, path) in files.iter().skip(first_file_position) {
-            if last_covered_entry >= last_index {
+            if last_covered_index >= last_index {
                 break;
             }
             let file = match File::open(path) {
@@ -150,30 +153,30 @@ impl ChangeLog {
             };
             let mut records = RecordReader::from_file(&file)?;
             while let Some(record) = records.next()? {
-                if *record.entries.start() <= last_covered_entry.saturating_add(1) {
-                    last_covered_entry = last_covered_entry.max(*record.entries.end());
+                if *record.log_indexes.start() <= last_covered_index.saturating_add(1) {
+                    last_covered_index = last_covered_index.max(*record.log_indexes.end());
                 }
             }
             open_files.push(file);
         }
-        Ok((last_covered_entry >= last_index).then_some(ChangedKeys {
+        Ok((last_covered_index >= last_index).then_some(ChangedKeys {
             files: open_files,
-            since: base_index,
-            until: last_index,
+            base_index,
+            last_index,
         }))
     }
 
     /// Deletes the files that cover only entries up to `last_index`.
-    pub(super) fn trim(&self, last_entry: u64) -> io::Result<()> {
+    pub(super) fn trim(&self, last_index: u64) -> io::Result<()> {
         let files = self.list_files()?;
         let successor_files = files
             .iter()
             .skip(1)
-            .take_while(|(first_index, _)| *first_index <= last_entry.saturating_add(1));
-        let unneeded_count = successor_files.count();
+            .take_while(|(first_index, _)| *first_index <= last_index.saturating_add(1));
+        let obsolete_file_count = successor_files.count();
         files
             .iter()
-            .take(unneeded_count)
+            .take(obsolete_file_count)
             .try_for_each(remove_if_exists)
     }
 
@@ -186,18 +189,19 @@ impl ChangeLog {
         let paths = entries
             .map(|entry| Ok(entry?.path()))
             .collect::<io::Result<Vec<_>>>()?;
-        let parse_number = |path: &Path| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
+        let parse_first_index =
+            |path: &Path| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
         let mut files: Vec<_> = paths
             .into_iter()
-            .filter_map(|path| Some((parse_number(&path)?, path)))
+            .filter_map(|path| Some((parse_first_index(&path)?, path)))
             .collect();
         files.sort();
         Ok(files)
     }
 }
 
-/// Removes a file, and ignores its absence: `trim` and `create_file` may remove the same file
-/// concurrently.
+/// Removes a file. A missing file is not an error, because `trim` and `create_file` may remove the
+/// same file concurrently.
 fn remove_if_exists((_, path): &(u64, PathBuf)) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -252,12 +256,12 @@ fn record_hash(header: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
 }
 
 struct Record {
-    entries: RangeInclusive<u64>,
+    log_indexes: RangeInclusive<u64>,
     keys: Vec<u8>,
 }
 
 impl Record {
-    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which can only be a
+    /// Passes each key to `visitor`. Returns `None` if the record is malformed. That would be a
     /// bug, because the record's hash has already been verified.
     fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.keys, Vec::new());
@@ -328,7 +332,7 @@ impl<R: Read> RecordReader<R> {
         let is_intact =
             keys.len() as u64 == keys_len && record_hash(&header[..20], &keys)[..] == header[20..];
         Ok(is_intact.then_some(Record {
-            entries: read_u64(4)..=read_u64(12),
+            log_indexes: read_u64(4)..=read_u64(12),
             keys,
         }))
     }
@@ -348,8 +352,9 @@ pub(super) type KeyVisitor<'a> = dyn FnMut(Space, &[u8]) -> Result<(), TableErro
 /// The keys changed by a range of log entries.
 pub struct ChangedKeys {
     files: Vec<File>,
-    since: u64,
-    until: u64,
+    /// The range of log indexes is `(base_index, last_index]`.
+    base_index: u64,
+    last_index: u64,
 }
 
 impl ChangedKeys {
@@ -359,7 +364,9 @@ impl ChangedKeys {
         for file in &self.files {
             let mut records = RecordReader::from_file(file)?;
             while let Some(record) = records.next()? {
-                if *record.entries.end() > self.since && *record.entries.start() <= self.until {
+                if *record.log_indexes.end() > self.base_index
+                    && *record.log_indexes.start() <= self.last_index
+                {
                     let corruption_error = || {
                         Err(TableError::Corrupt(
                             "invalid record in the change log for incremental backups".to_owned(),

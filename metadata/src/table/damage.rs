@@ -2,7 +2,7 @@
 //!
 //! fjall verifies every block that it reads. If a compaction hits a bad block, fjall's worker
 //! exits, and every later commit fails without reporting the cause. The tables are then marked as
-//! suspect, and the next start reads them in full before using them.
+//! suspect, and the next start verifies every row before using them.
 
 use super::TableError;
 use fjall::LsmError;
@@ -56,7 +56,7 @@ impl DamageTracker {
         Err(TableError::Damaged(reason))
     }
 
-    /// Records damage, unless some is already recorded.
+    /// Records damage. Only the first reason is kept.
     pub(super) fn record_damage(&self, reason: &str) {
         self.reason.get_or_init(|| {
             write_marker(&self.damage_marker, reason);
@@ -64,8 +64,8 @@ impl DamageTracker {
         });
     }
 
-    /// Handles a write error. Marks the tables as suspect on fjall's `Poisoned` error, which hides
-    /// the original cause and may therefore mean corruption.
+    /// Handles a write error. fjall's `Poisoned` error hides the original cause, which may be
+    /// corruption, so that error marks the tables as suspect.
     pub(super) fn on_write_error(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker, "");
@@ -103,8 +103,8 @@ pub(super) fn store_error(error: fjall::Error) -> TableError {
     TableError::Store(error.to_string())
 }
 
-/// Whether an error means that stored data is lost or corrupt. A retry cannot help then, but a copy
-/// from another replica can.
+/// Whether an error means that stored data is lost or corrupt. Such an error persists until the
+/// tables are copied from another replica.
 pub(super) fn is_damage(error: &fjall::Error) -> bool {
     use fjall::Error;
     let is_io_damage = |error: &io::Error| {

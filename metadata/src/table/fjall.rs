@@ -1,12 +1,13 @@
 //! The store of a metadata group other than group 0: one fjall database, with a keyspace for each
 //! `Space`.
 //!
-//! Each commit is one batch in fjall's journal, without a sync. After a crash, the tables reflect
-//! some commit no older than the last checkpoint, and the rest is replayed from the Raft log.
+//! Each commit is one batch in fjall's journal, without a sync. After a crash, the tables hold all
+//! commits up to the last checkpoint, and possibly later ones. Lost commits are replayed from the
+//! Raft log.
 //!
 //! The journal is synced by a checkpoint, and before a memtable is flushed. Flushed data is
-//! therefore never newer than the end of an intact journal. Newer flushed data means that the
-//! journal is damaged, and that other keyspaces are missing rows.
+//! therefore never newer than the end of an intact journal. If flushed data is newer, the journal
+//! is damaged, and the keyspaces that were not flushed are missing rows.
 //!
 //! The database is in a generation directory, `gen-<n>`, and the file `CURRENT` holds the current
 //! `n`. A snapshot is installed into the next generation and synced, and then `CURRENT` is replaced
@@ -52,16 +53,16 @@ const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// fjall 3 can deadlock with any number of workers. While a memtable is too large, every commit
 /// requests a rotation through a queue that holds 1,000 messages. A worker that rotates a memtable
 /// sends to the same queue, and blocks while the queue is full. If no other worker drains the
-/// queue, fjall deadlocks. It takes only a compaction, or a flush of another keyspace, that lasts
-/// for 1,000 commits.
+/// queue, fjall deadlocks. To trigger this, one compaction or one flush of another keyspace only
+/// has to last for 1,000 commits.
 ///
 /// More workers only make the deadlock rarer, since all of them can be rotating at once. With two
-/// or more, one worker also spins while another compacts.
+/// or more workers, one also spins while another compacts.
 ///
 /// The committing thread therefore rotates memtables itself
 /// ([`Generation::rotate_full_memtables`]). Each rotation sends one message, and at most four
 /// memtables wait for a flush. The queue thus never fills, and one worker is enough.
-const WORKERS: usize = 1;
+const WORKER_THREADS: usize = 1;
 
 /// The on-disk tables of one metadata group.
 pub struct FjallStore {
@@ -129,8 +130,8 @@ impl FjallStore {
     /// until the new ones are complete.
     pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
-        let last_number = generations::list(dir)?.into_iter().max().unwrap_or(0);
-        let new_generation = Generation::open(dir, last_number + 1)?;
+        let newest_generation_number = generations::list(dir)?.into_iter().max().unwrap_or(0);
+        let new_generation = Generation::open(dir, newest_generation_number + 1)?;
         let load_result = new_generation.load_snapshot(snapshot).and_then(|summary| {
             generations::set_current(dir, new_generation.number)?;
             Ok(summary)
@@ -153,8 +154,8 @@ impl FjallStore {
             .map(str::to_owned)
     }
 
-    /// Returns how long full memtables have been observed waiting for a flush. If polled regularly,
-    /// this is about zero unless flushing has stalled.
+    /// Returns how long full memtables have been waiting for a flush, as observed by calls to this
+    /// method. If it is called regularly, the result is about zero unless flushing has stalled.
     pub fn flush_stall_duration(&self, now: Instant) -> Duration {
         let (generation, mut monitor) = (self.current_generation.load(), self.flush_monitor.lock());
         let stall_durations = Space::ALL.map(|space| {
@@ -172,7 +173,7 @@ impl FjallStore {
         &self,
         thresholds: &CompactionThresholds,
     ) -> Result<bool, TableError> {
-        let (generation, mut compactor, mut has_compacted) = (
+        let (generation, mut compactor, mut has_merged) = (
             self.current_generation.load_full(),
             self.tombstone_compactor.lock(),
             false,
@@ -184,10 +185,10 @@ impl FjallStore {
                 generation.keyspace(space),
                 thresholds,
             );
-            has_compacted |= compaction_result
+            has_merged |= compaction_result
                 .map_err(|error| generation.damage_tracker.on_compaction_error(error))?;
         }
-        if !has_compacted && compactor.take_has_obsolete_files() {
+        if !has_merged && compactor.take_has_obsolete_files() {
             // fjall deletes obsolete files only when a memtable is rotated. An idle group never
             // rotates one (see `rotate_full_memtables`), so force a rotation.
             let _write_guard = self.write_lock.lock();
@@ -196,7 +197,7 @@ impl FjallStore {
                 persist_result.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
             rotate_result.map_err(|error| generation.damage_tracker.on_write_error(error))?;
         }
-        Ok(has_compacted)
+        Ok(has_merged)
     }
 
     /// Whether any view of the store is still in use.
@@ -213,8 +214,9 @@ impl FjallStore {
 
     fn view(&self) -> View {
         let generation = self.current_generation.load_full();
-        // Take the snapshot before loading `pre_commit_snapshot`, which hides a commit in progress.
-        // If a commit ends between the two loads, the newest snapshot has all of its changes.
+        // The order of the next two lines matters. While a commit is in progress,
+        // `pre_commit_snapshot` is used, which hides that commit. If the commit ends between the
+        // two lines, `newest_snapshot` has all of the commit's changes.
         let newest_snapshot = generation.database.snapshot();
         let pre_commit_snapshot = generation.pre_commit_snapshot.load_full();
         View {
@@ -298,7 +300,7 @@ struct Generation {
     pre_commit_snapshot: ArcSwapOption<Snapshot>,
     keyspaces: Vec<Keyspace>,
     database: Database,
-    // Must be the last field, so that it is dropped after the database is closed.
+    // Must be the last field, so that the directory is removed only after the database is closed.
     dir_remover: DirRemover,
 }
 
@@ -317,7 +319,7 @@ impl Generation {
     }
 
     fn open_and_verify(dir: &Path, generation_number: u64) -> Result<Self, TableError> {
-        let open_error = |error: fjall::Error| match is_damage(&error) {
+        let to_table_error = |error: fjall::Error| match is_damage(&error) {
             true => TableError::Damaged(error.to_string()),
             false => store_error(error),
         };
@@ -326,7 +328,7 @@ impl Generation {
         if path.try_exists()? {
             // Check the table files before opening the database. If fjall's list of table files is
             // damaged, fjall deletes every file that the list omits.
-            check_tables(&path).map_err(|error| open_error(error.into()))?;
+            check_tables(&path).map_err(|error| to_table_error(error.into()))?;
             first_missing_seqno = journal::first_missing_sequence(&path)?;
         }
         let database = match open_database(&path) {
@@ -341,11 +343,11 @@ impl Generation {
             }
             result => result,
         }
-        .map_err(open_error)?;
+        .map_err(to_table_error)?;
         let open_keyspace = |space: Space| {
             database
                 .keyspace(space.name(), keyspace_options)
-                .map_err(open_error)
+                .map_err(to_table_error)
         };
         let keyspaces = Space::ALL
             .into_iter()
@@ -408,7 +410,7 @@ impl Generation {
         Ok(())
     }
 
-    /// Starts flushing full memtables; see [`WORKERS`]. The journal is synced first, so after a
+    /// Starts flushing full memtables; see [`WORKER_THREADS`]. The journal is synced first, so after a
     /// power cut the tables may lack the last commits, but are never ahead of the journal.
     fn rotate_full_memtables(&self) -> fjall::Result<()> {
         let is_full =
@@ -464,7 +466,7 @@ fn open_database(path: &Path) -> fjall::Result<Database> {
         .cache_size(CACHE_BYTES)
         .manual_journal_persist(true)
         .max_journaling_size(JOURNAL_BYTES_MAX)
-        .worker_threads(WORKERS)
+        .worker_threads(WORKER_THREADS)
         .open()
 }
 

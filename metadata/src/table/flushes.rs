@@ -6,15 +6,15 @@ use fjall::SeqNo;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// For each keyspace with memtables waiting to be flushed, holds its highest flushed sequence
-/// number and the time when that number was first observed.
+/// For each keyspace with memtables waiting to be flushed, stores the keyspace's highest flushed
+/// sequence number and the time when that number was first observed.
 #[derive(Default)]
 pub(super) struct FlushStallMonitor(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
 impl FlushStallMonitor {
     /// Returns how long a keyspace has had full memtables without flushing any. `flushed_seqno` is
-    /// `None` if the keyspace has no full memtables, and otherwise its highest flushed sequence
-    /// number.
+    /// `None` if the keyspace has no full memtables, and otherwise holds its highest flushed
+    /// sequence number (`Some(None)` before the first flush).
     pub(super) fn observe(
         &mut self,
         space: Space,

@@ -1,4 +1,5 @@
-//! Tracks the current generation of a group's tables, and removes old ones.
+//! Tracks the current generation of a group's tables, and removes old ones. A generation is a
+//! directory with one fjall database. Each installed snapshot starts a new generation.
 
 use super::TableError;
 use super::damage::DamageTracker;
@@ -36,8 +37,8 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
     writeln!(file, "{number}")?;
     file.sync_all()?;
     fs::rename(&temp_path, dir.join(CURRENT_FILE))?;
-    // The generation's directory is also in `dir`, so this sync makes both it and the rename
-    // durable.
+    // The generation's directory is also in `dir`, so this sync makes both the new directory and
+    // the rename durable.
     File::open(dir)?.sync_all()?;
     Ok(())
 }
@@ -51,11 +52,14 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(names.iter().filter_map(parse_number).collect())
 }
 
-/// Removes all generations except `kept_number`. The removed ones must have no readers.
-pub(super) fn remove_all_except(dir: &Path, kept_number: Option<u64>) -> Result<(), TableError> {
+/// Removes all generations except `generation_to_keep`. The removed ones must have no readers.
+pub(super) fn remove_all_except(
+    dir: &Path,
+    generation_to_keep: Option<u64>,
+) -> Result<(), TableError> {
     for number in list(dir)?
         .into_iter()
-        .filter(|number| Some(*number) != kept_number)
+        .filter(|number| Some(*number) != generation_to_keep)
     {
         remove(dir, number)?;
     }

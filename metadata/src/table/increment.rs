@@ -1,10 +1,11 @@
-//! Streams the changes to a table between two log entries: changed rows with their later values,
-//! and the keys of deleted rows.
+//! The stream format of an incremental backup (an *increment*). It holds the changes between two
+//! Raft log entries: the new values of changed rows, and the keys of deleted rows.
 //!
 //! The stream is framed and hashed like a snapshot (`snapshot.rs`), but starts with `10-4incr`. A
-//! deleted row has the value length 0xffffffff and no value. Keys come in sorted runs, and only one
-//! run's keys are held in memory. A key that changed several times may appear in several runs. Its
-//! value is the same in each, because all rows are read from one frozen view.
+//! deleted row has the value length 0xffffffff and no value. Keys are written in sorted batches
+//! (*runs*), so that only one run's keys are held in memory. A key that changed several times may
+//! appear in several runs. Its value is the same in each, because all rows are read from one frozen
+//! view.
 
 use super::change_log::ChangedKeys;
 use super::snapshot::{Row, SnapshotError, SnapshotSummary, Writer, read_chunks, split_row};
@@ -14,18 +15,18 @@ use std::io::{Read, Write};
 
 const MAGIC: &[u8; 8] = b"10-4incr";
 /// Memory limit for the keys of one run.
-const RUN_BYTES: usize = 32 << 20;
+const RUN_BYTES_MAX: usize = 32 << 20;
 /// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Writes the current rows of `changed_keys` from `table`. The table must already include all those
-/// changes.
+/// Looks up each of `changed_keys` in `table`, and writes its value or its deletion. The table must
+/// already include all those changes.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
     changed_keys: &ChangedKeys,
     out: &mut dyn Write,
 ) -> Result<SnapshotSummary, TableError> {
-    write_runs(table, changed_keys, out, RUN_BYTES)
+    write_runs(table, changed_keys, out, RUN_BYTES_MAX)
 }
 
 fn write_runs(
@@ -97,14 +98,14 @@ mod tests {
         fn snapshot_plus_increments_equals_later_snapshot(
             commits in prop::collection::vec(prop::collection::vec((0..3usize, 0..30u8, prop::option::of(any::<u8>())), 1..6), 3..40),
             backup_points in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
-            run_bytes in prop_oneof![Just(1), Just(300), Just(RUN_BYTES)],
+            run_bytes in prop_oneof![Just(1), Just(300), Just(RUN_BYTES_MAX)],
         ) {
             let dir = tempfile::tempdir().unwrap();
             let store = FjallStore::open(dir.path()).unwrap();
-            let mut backup_entries: Vec<u64> = backup_points.into_iter().map(|point| point.index(commits.len()) as u64 + 1).collect();
-            backup_entries.push(commits.len() as u64);
-            backup_entries.sort_unstable();
-            let (restored_store, mut last_backup_entry) = (MemoryStore::new(), None);
+            let mut backup_indexes: Vec<u64> = backup_points.into_iter().map(|point| point.index(commits.len()) as u64 + 1).collect();
+            backup_indexes.push(commits.len() as u64);
+            backup_indexes.sort_unstable();
+            let (restored_store, mut last_backup_index) = (MemoryStore::new(), None);
             for (entry, rows) in (1..).zip(&commits) {
                 let changes = store.read(|table| {
                     let mut overlay = Overlay::new(table);
@@ -118,21 +119,21 @@ mod tests {
                     Ok(overlay.into_changes())
                 });
                 store.commit_entries(&(entry..=entry), changes.unwrap()).unwrap();
-                for _ in backup_entries.iter().filter(|backup_entry| **backup_entry == entry) {
+                for _ in backup_indexes.iter().filter(|backup_index| **backup_index == entry) {
                     let mut stream = Vec::new();
-                    match last_backup_entry {
+                    match last_backup_index {
                         None => {
                             restored_store.install(&mut &*snapshot_bytes(&store)).unwrap();
                         }
-                        Some(previous_entry) => {
-                            let changed = store.changed_keys(previous_entry, entry).unwrap().expect("all entries are recorded");
-                            let write_summary = write_runs(&*store.freeze().unwrap(), &changed, &mut stream, run_bytes).unwrap();
+                        Some(base_index) => {
+                            let changed_keys = store.changed_keys(base_index, entry).unwrap().expect("all entries are recorded");
+                            let write_summary = write_runs(&*store.freeze().unwrap(), &changed_keys, &mut stream, run_bytes).unwrap();
                             let read_summary = read_increment(&mut &*stream, &mut |changes| restored_store.commit(changes)).unwrap();
                             prop_assert_eq!(write_summary, read_summary);
                         }
                     }
                     prop_assert!(snapshot_bytes(&store) == snapshot_bytes(&restored_store), "at entry {entry}");
-                    last_backup_entry = Some(entry);
+                    last_backup_index = Some(entry);
                 }
             }
         }

@@ -1,10 +1,10 @@
-//! Ordered byte tables, which the state machine reads and writes and the stores persist.
+//! Ordered key-value tables. The state machine reads and writes them, and the stores persist them.
 //!
 //! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into
-//! an [`Overlay`]. A [`Store`] then commits the overlay's [`Changes`] atomically with their log id,
-//! so a command that fails halfway changes nothing. There are three equivalent stores:
-//! `MemoryStore` (the reference, for tests), [`SledStore`] (group 0) and [`FjallStore`] (the other
-//! metadata groups).
+//! an [`Overlay`]. A [`Store`] then commits the overlay's [`Changes`] atomically, together with the
+//! id of the applied log entry. A command that fails halfway therefore changes nothing. There are
+//! three equivalent stores: `MemoryStore` (the reference, for tests), [`SledStore`] (group 0) and
+//! [`FjallStore`] (the other metadata groups).
 //!
 //! This module does not interpret rows or read clocks.
 
@@ -48,21 +48,22 @@ pub enum Space {
     /// Small rows: identity, versions, leases, fences, closed buckets and stripe locations. Also
     /// all of group 0's state.
     State = 1,
-    /// Stored replies, for deduplicating retried commands. Each is kept until its lease's watermark
-    /// passes the command's sequence number.
+    /// Stored replies, for deduplicating retried commands. A reply is kept until the watermark of
+    /// the sender's lease passes the command's sequence number, after which the command is no
+    /// longer retried.
     Replies = 2,
     /// Object versions. Noncurrent versions and delete markers are in a separate key range from
     /// current versions.
     Objects = 3,
-    /// Uploads in progress and completed ones.
+    /// Multipart uploads, both in progress and completed.
     Uploads = 4,
-    /// Parts of uploads and of objects that were uploaded in parts.
+    /// Parts of multipart uploads, and of the objects that they created.
     Parts = 5,
     /// The stripe table.
     Stripes = 6,
     /// Versions that were replaced or deleted, but that reads in progress may still need.
     ReplacedVersions = 7,
-    /// Data waiting to be released, in log order.
+    /// Object data that is waiting to be freed, in Raft log order.
     ReleaseQueue = 8,
 }
 
@@ -182,13 +183,14 @@ pub trait Store: Send + Sync + 'static {
     /// the changes ([`Space::Raft`]), so that it knows where to resume replay.
     fn commit(&self, changes: Changes) -> Result<(), TableError>;
 
-    /// Makes all earlier commits durable. The log may be purged only up to those commits.
+    /// Makes all earlier commits durable. The Raft log may be purged only up to those commits.
     fn checkpoint(&self) -> Result<(), TableError>;
 
     /// Returns a consistent view that stays valid while commits continue, for [`write_snapshot`].
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError>;
 
     /// Durably and atomically replaces all data with a snapshot; a crash leaves the old state or
-    /// the new one. A truncated, altered or unrecognised stream is rejected without changes.
+    /// the new one. A truncated, altered or unrecognised stream is rejected, and leaves the store
+    /// unchanged.
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError>;
 }

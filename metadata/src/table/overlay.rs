@@ -28,7 +28,7 @@ impl Changes {
     pub fn len(&self) -> usize {
         self.spaces.iter().map(BTreeMap::len).sum()
     }
-    /// Sets the value of a key, or removes it.
+    /// Sets the value of a key, or marks the key as removed if `value` is `None`.
     pub fn set(&mut self, space: Space, key: Vec<u8>, value: Option<Vec<u8>>) {
         self.spaces[space as usize].insert(key, value);
     }

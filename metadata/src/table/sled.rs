@@ -1,9 +1,10 @@
 //! The store of group 0: one sled tree, mirrored in memory.
 //!
 //! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk. A
-//! view is consistent because it holds a lock on the mirror. A key in the tree consists of the key
-//! space's number, the row key and a chunk number. Values above `SLED_VALUE_BYTES_MAX` are split
-//! into chunks, because sled would store them in files that are never synced.
+//! view is consistent because it holds a lock on the in-memory copy (the mirror). A key in the tree
+//! consists of the key space's number, the row key and a chunk number. Values above
+//! `SLED_VALUE_BYTES_MAX` are split into chunks, because sled would store them in files that are
+//! never synced.
 //!
 //! sled's own flush does not reach the disk, so the caller supplies a `sync_fn` that does.
 
@@ -15,8 +16,9 @@ use std::io::Read;
 use std::sync::Arc;
 use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
-/// Maximum chunk size. A chunk with its key and sled's header stays below `SLED_VALUE_BYTES_MAX`.
-const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 2048;
+/// Maximum chunk size. Together with its key and sled's header, a chunk stays below
+/// `SLED_VALUE_BYTES_MAX`.
+const CHUNK_BYTES_MAX: usize = SLED_VALUE_BYTES_MAX - 2048;
 /// Size of the chunk number at the end of each key, and of the chunk count at the start of each
 /// chunk.
 const CHUNK_NUMBER_BYTES: usize = 2;
@@ -69,7 +71,7 @@ impl SledStore {
         database
             .drop_tree(tree_name(name, 1 - tree_number))
             .map_err(store_error)?;
-        let mirror = RwLock::new(Arc::new(load(&tree)?));
+        let mirror = RwLock::new(Arc::new(load_tree(&tree)?));
         Ok(Self {
             database,
             name: name.to_owned(),
@@ -138,16 +140,16 @@ impl Store for SledStore {
             .open_tree(tree_name(&self.name, tree_number))
             .map_err(store_error)?;
         let mut mirror = MemoryTable::default();
-        let (mut batch, mut batched_chunks) = (sled::Batch::default(), 0);
+        let (mut batch, mut batch_chunk_count) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
             for (chunk_number, chunk) in split_into_chunks(value).enumerate() {
                 batch.insert(chunk_key(space, key, chunk_number), chunk);
-                batched_chunks += 1;
+                batch_chunk_count += 1;
             }
-            if batched_chunks >= INSTALL_BATCH_CHUNKS {
+            if batch_chunk_count >= INSTALL_BATCH_CHUNKS {
                 tree.apply_batch(std::mem::take(&mut batch))
                     .map_err(store_error)?;
-                batched_chunks = 0;
+                batch_chunk_count = 0;
             }
             mirror.put(space, key.to_vec(), value.to_vec());
             Ok(())
@@ -193,7 +195,7 @@ fn tree_name(name: &str, number: u8) -> String {
 }
 
 fn chunk_count(value_bytes: usize) -> usize {
-    value_bytes.div_ceil(CHUNK_BYTES).max(1)
+    value_bytes.div_ceil(CHUNK_BYTES_MAX).max(1)
 }
 
 fn chunk_key(space: Space, key: &[u8], chunk_number: usize) -> Vec<u8> {
@@ -208,8 +210,8 @@ fn chunk_key(space: Space, key: &[u8], chunk_number: usize) -> Vec<u8> {
 fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let count = chunk_count(value.len());
     (0..count).map(move |chunk_number| {
-        let start = chunk_number * CHUNK_BYTES;
-        let end = value.len().min(start + CHUNK_BYTES);
+        let start = chunk_number * CHUNK_BYTES_MAX;
+        let end = value.len().min(start + CHUNK_BYTES_MAX);
         let mut chunk = (count as u16).to_be_bytes().to_vec();
         chunk.extend_from_slice(value.get(start..end).unwrap_or_default());
         chunk
@@ -217,14 +219,14 @@ fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 }
 
 /// Loads all rows of a tree. A row with missing chunks means that the tree is corrupt.
-fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
+fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut rows: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
     let mut chunk_counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
     for row in tree {
         let (key, chunk) = row.map_err(store_error)?;
         let corruption_error = || {
             TableError::Corrupt(format!(
-                "invalid row with a key of {} bytes in sled",
+                "group 0's sled tree has a malformed row (key length {} bytes)",
                 key.len()
             ))
         };

@@ -1,5 +1,5 @@
-//! The snapshot stream format: all rows of all spaces in order, in chunks that are each followed by
-//! a running hash.
+//! The snapshot stream format: all rows of all key spaces, in order. The rows are grouped into
+//! chunks, and a running hash follows each chunk.
 //!
 //! ```text
 //! header   "10-4snap", version (u16), 0 (6 bytes)
@@ -9,7 +9,8 @@
 //! ```
 //! Numbers are little-endian. The running hash is BLAKE3 over all preceding bytes except the
 //! running hashes, truncated to 16 bytes. It detects altered, missing, repeated and reordered
-//! chunks. The same rows give the same bytes from every store. Only one chunk is held in memory.
+//! chunks. Every kind of store produces the same bytes for the same rows. Only one chunk is held in
+//! memory.
 
 use super::{ScanControl, Space, Table, TableError};
 use std::io::{Read, Write};
@@ -21,12 +22,12 @@ const HEADER_BYTES: usize = 16;
 const ROW_HEADER_BYTES: usize = 9;
 const HASH_BYTES: usize = 16;
 /// Value length that marks a deleted row. Used only in increments.
-const TOMBSTONE: u32 = u32::MAX;
+const TOMBSTONE_VALUE_LEN: u32 = u32::MAX;
 /// Maximum key length in any store.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// A chunk is closed when it reaches this size.
-const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum chunk size that the reader accepts. A large row can push a chunk beyond `CHUNK_BYTES`,
+/// A chunk is written out when it reaches this size.
+const CHUNK_TARGET_BYTES: usize = 256 << 10;
+/// Maximum chunk size that the reader accepts. A large row can push a chunk beyond `CHUNK_TARGET_BYTES`,
 /// but a row is at most a few times the size of a Raft entry.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
@@ -107,19 +108,19 @@ impl<'a> Writer<'a> {
             .extend_from_slice(&(key.len() as u32).to_le_bytes());
         self.chunk.extend_from_slice(
             &value
-                .map_or(TOMBSTONE, |value| value.len() as u32)
+                .map_or(TOMBSTONE_VALUE_LEN, |value| value.len() as u32)
                 .to_le_bytes(),
         );
         self.chunk.extend_from_slice(key);
         self.chunk.extend_from_slice(value.unwrap_or_default());
         self.rows += 1;
-        if self.chunk.len() >= CHUNK_BYTES {
-            self.close_chunk()?;
+        if self.chunk.len() >= CHUNK_TARGET_BYTES {
+            self.flush_chunk()?;
         }
         Ok(())
     }
 
-    fn close_chunk(&mut self) -> Result<(), TableError> {
+    fn flush_chunk(&mut self) -> Result<(), TableError> {
         if self.chunk.is_empty() {
             return Ok(());
         }
@@ -133,7 +134,7 @@ impl<'a> Writer<'a> {
     }
 
     pub(super) fn finish(mut self) -> Result<SnapshotSummary, TableError> {
-        self.close_chunk()?;
+        self.flush_chunk()?;
         self.write_hashed(&0u32.to_le_bytes())?;
         self.write_hashed(&self.rows.to_le_bytes())?;
         let digest = self.write_running_hash()?;
@@ -317,7 +318,7 @@ pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
         return None;
     }
     let (value, rest) = match u32::from_le_bytes([v0, v1, v2, v3]) {
-        TOMBSTONE => (None, rest),
+        TOMBSTONE_VALUE_LEN => (None, rest),
         length => rest
             .split_at_checked(length as usize)
             .map(|(value, rest)| (Some(value), rest))?,

@@ -202,9 +202,9 @@ fn copy_dir(source_dir: &Path, destination_dir: &Path) {
     }
 }
 
-/// Builds the changes of commit `number`, which inserts, replaces and removes rows in several
-/// spaces, and records its own number.
-fn changes_of_commit(number: u64) -> Changes {
+/// Builds the changes of commit `number`. They insert, replace and remove rows in several spaces,
+/// and store `number` as the last applied commit.
+fn changes_for_commit(number: u64) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
     let key = |number: u64| number.to_be_bytes().to_vec();
@@ -234,18 +234,19 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
     snapshot_by_commit.insert(0, snapshot_bytes(&model));
     let mut lost_commit_counts = Vec::new();
     for commit_number in 1..=240u64 {
-        store.commit(changes_of_commit(commit_number)).unwrap();
-        model.apply(changes_of_commit(commit_number));
+        store.commit(changes_for_commit(commit_number)).unwrap();
+        model.apply(changes_for_commit(commit_number));
         snapshot_by_commit.insert(commit_number, snapshot_bytes(&model));
         if commit_number % 50 == 0 {
             store.checkpoint().unwrap();
             checkpointed_commit = commit_number;
         }
         if commit_number % 30 == 17 {
-            // Simulate a killed process: copy its files, without anything that is still in memory.
-            let image_dir = dir.path().join(format!("image-{commit_number}"));
-            copy_dir(&live_dir, &image_dir);
-            let reopened_store = FjallStore::open(&image_dir).unwrap();
+            // Simulate a killed process: copy its files, which lack any writes that are still
+            // buffered in memory.
+            let crash_image_dir = dir.path().join(format!("image-{commit_number}"));
+            copy_dir(&live_dir, &crash_image_dir);
+            let reopened_store = FjallStore::open(&crash_image_dir).unwrap();
             let last_applied = reopened_store
                 .read(|table| table.get(Space::Raft, b"applied"))
                 .unwrap();
@@ -266,7 +267,7 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
             // crash.
             for replayed_commit in last_applied + 1..=commit_number {
                 reopened_store
-                    .commit(changes_of_commit(replayed_commit))
+                    .commit(changes_for_commit(replayed_commit))
                     .unwrap();
             }
             assert!(
@@ -296,8 +297,8 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
     let store = FjallStore::open(&live_dir).unwrap();
     let mut synced_bytes = 0;
     for commit_number in 1..=60u64 {
-        store.commit(changes_of_commit(commit_number)).unwrap();
-        model.apply(changes_of_commit(commit_number));
+        store.commit(changes_for_commit(commit_number)).unwrap();
+        model.apply(changes_for_commit(commit_number));
         snapshot_by_commit.push(snapshot_bytes(&model));
         if commit_number == 40 {
             store.checkpoint().unwrap();
@@ -310,12 +311,12 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
     let journal_end = intact_journal.iter().rposition(|&byte| byte != 0).unwrap();
     let mut recovered_commits = Vec::new();
     for hole_offset in (synced_bytes + 1..journal_end).step_by(1777) {
-        let image_dir = dir.path().join(format!("image-{hole_offset}"));
-        copy_dir(&live_dir, &image_dir);
+        let crash_image_dir = dir.path().join(format!("image-{hole_offset}"));
+        copy_dir(&live_dir, &crash_image_dir);
         let mut torn_journal = intact_journal.clone();
         torn_journal[hole_offset..journal_end.min(hole_offset + 700)].fill(0);
-        std::fs::write(image_dir.join("gen-1/0.jnl"), torn_journal).unwrap();
-        let reopened_store = FjallStore::open(&image_dir).unwrap();
+        std::fs::write(crash_image_dir.join("gen-1/0.jnl"), torn_journal).unwrap();
+        let reopened_store = FjallStore::open(&crash_image_dir).unwrap();
         let last_applied = reopened_store
             .read(|table| table.get(Space::Raft, b"applied"))
             .unwrap()
@@ -329,17 +330,17 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
                 == snapshot_by_commit[last_applied as usize]
         );
         reopened_store
-            .commit(changes_of_commit(last_applied + 1))
+            .commit(changes_for_commit(last_applied + 1))
             .unwrap();
         drop(reopened_store);
-        let restarted_store = FjallStore::open(&image_dir).unwrap();
+        let restarted_store = FjallStore::open(&crash_image_dir).unwrap();
         assert!(
             restarted_store
                 .read(|table| Ok(snapshot_bytes(table)))
                 .unwrap()
                 == snapshot_by_commit[last_applied as usize + 1]
         );
-        std::fs::remove_dir_all(&image_dir).unwrap();
+        std::fs::remove_dir_all(&crash_image_dir).unwrap();
         recovered_commits.push(last_applied);
     }
     assert!(
@@ -386,7 +387,7 @@ fn sled_store_round_trips_large_values_that_grow_and_shrink() {
 }
 
 /// Builds changes that write one row to each of these spaces.
-fn changes_with_row_in_each(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
+fn one_row_per_space(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
     for space in spaces {
@@ -408,19 +409,19 @@ fn memtables_are_flushed_despite_busy_worker() {
         let store = std::sync::Arc::clone(&store);
         move || {
             store
-                .commit(changes_with_row_in_each(other_spaces, 0, 7_900_000))
+                .commit(one_row_per_space(other_spaces, 0, 7_900_000))
                 .unwrap();
             // While the first space's memtable is being flushed, fill all the others, so that each
             // small commit finds them full.
             store
-                .commit(changes_with_row_in_each(first_space, 0, 9_000_000))
+                .commit(one_row_per_space(first_space, 0, 9_000_000))
                 .unwrap();
             store
-                .commit(changes_with_row_in_each(other_spaces, 1, 600_000))
+                .commit(one_row_per_space(other_spaces, 1, 600_000))
                 .unwrap();
             for number in 2..5_000 {
                 store
-                    .commit(changes_with_row_in_each(other_spaces, number, 1))
+                    .commit(one_row_per_space(other_spaces, number, 1))
                     .unwrap();
             }
             let _ = done_sender.send(());
@@ -521,7 +522,7 @@ fn damaged_table_is_detected_recorded_and_replaced() {
     assert_eq!(
         FjallStore::open(dir.path()).unwrap().damage(),
         Some(reason),
-        "the damage is remembered after a restart"
+        "the damage should still be reported after a restart"
     );
 
     FjallStore::replace(dir.path(), &mut &bytes[..bytes.len() / 2]).unwrap_err();
@@ -586,11 +587,11 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
     let store = FjallStore::open(dir.path()).unwrap();
     for number in 0..9 {
         store
-            .commit(changes_with_row_in_each(&Space::ALL, number, 100))
+            .commit(one_row_per_space(&Space::ALL, number, 100))
             .unwrap();
     }
     store
-        .commit(changes_with_row_in_each(&[Space::State], 9, 9_000_000))
+        .commit(one_row_per_space(&[Space::State], 9, 9_000_000))
         .unwrap();
     let start_time = Instant::now();
     while store.memtable_bytes() > 1 << 20 {
@@ -608,21 +609,24 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
     let intact_journal = std::fs::read(&journal_path).unwrap();
     // Corrupt the first batch, a later batch, and an item's tag.
     for offset in [60, 3_000, 13] {
-        let image_dir = dir.path().join(format!("image-{offset}"));
-        std::fs::create_dir(&image_dir).unwrap();
-        copy_dir(&dir.path().join("gen-1"), &image_dir.join("gen-1"));
-        std::fs::copy(dir.path().join("CURRENT"), image_dir.join("CURRENT")).unwrap();
+        let crash_image_dir = dir.path().join(format!("image-{offset}"));
+        std::fs::create_dir(&crash_image_dir).unwrap();
+        copy_dir(&dir.path().join("gen-1"), &crash_image_dir.join("gen-1"));
+        std::fs::copy(dir.path().join("CURRENT"), crash_image_dir.join("CURRENT")).unwrap();
         let mut corrupted_journal = intact_journal.clone();
         corrupted_journal[offset] ^= 0x40;
-        std::fs::write(image_dir.join("gen-1/0.jnl"), corrupted_journal).unwrap();
-        let reason = FjallStore::open(&image_dir).unwrap().damage();
+        std::fs::write(crash_image_dir.join("gen-1/0.jnl"), corrupted_journal).unwrap();
+        let reason = FjallStore::open(&crash_image_dir).unwrap().damage();
         assert!(
             reason.is_some_and(|reason| reason.contains("rows are missing")),
             "journal corruption at offset {offset} was not detected"
         );
         assert!(
-            FjallStore::open(&image_dir).unwrap().damage().is_some(),
-            "the damage is remembered after a restart"
+            FjallStore::open(&crash_image_dir)
+                .unwrap()
+                .damage()
+                .is_some(),
+            "the damage should still be reported after a restart"
         );
     }
 }
@@ -661,7 +665,7 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
     };
     // Writing a large row at `last_key` fills the memtable and forces a flush.
     let (rows_per_commit, last_key) = (1000_u64, u64::MAX);
-    let is_removed = |key: u64| key.is_multiple_of(2);
+    let should_remove = |key: u64| key.is_multiple_of(2);
     for is_removal_pass in [false, true] {
         for first_key in (0..30 * rows_per_commit).step_by(rows_per_commit as usize) {
             let base = MemoryTable::default();
@@ -671,18 +675,16 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
                 rand::fill(&mut value[..]);
                 match is_removal_pass {
                     false => overlay.put(Space::Objects, key.to_be_bytes().to_vec(), value),
-                    true if is_removed(key) => overlay.remove(Space::Objects, &key.to_be_bytes()),
+                    true if should_remove(key) => {
+                        overlay.remove(Space::Objects, &key.to_be_bytes())
+                    }
                     true => {}
                 }
             }
             store.commit(overlay.into_changes()).unwrap();
         }
         store
-            .commit(changes_with_row_in_each(
-                &[Space::Objects],
-                last_key,
-                9_000_000,
-            ))
+            .commit(one_row_per_space(&[Space::Objects], last_key, 9_000_000))
             .unwrap();
         wait_for_flush();
     }
@@ -744,6 +746,6 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         .sum();
     assert!(
         bytes < 30_000_000,
-        "{bytes} bytes for 15 MB of rows, plus one row of 9 MB"
+        "the table files use {bytes} bytes, too much for 15 MB of small rows and one 9 MB row"
     );
 }

@@ -1,10 +1,10 @@
 //! Compacts keyspaces to reclaim the disk space of deleted rows.
 //!
 //! fjall records a deletion as a small tombstone, and merges the tombstone with its row only when
-//! an LSM level grows too large. Tombstones take so little space that deleting half of a large
-//! table, as after a split, triggers no compaction. The table would never shrink, and every listing
-//! would have to skip the deleted rows and their tombstones. This module forces compaction
-//! incrementally, using fjall's own leveled strategy with small levels.
+//! an LSM level grows too large. Tombstones are so small that even deleting half of a large table
+//! triggers no compaction. A metadata group split deletes that much. The table would never shrink,
+//! and every listing would have to skip the deleted rows and their tombstones. This module forces
+//! compaction incrementally, using fjall's own leveled strategy with small levels.
 
 use super::Space;
 use fjall::compaction::Leveled;
@@ -22,8 +22,8 @@ const LEVEL_RATIO: f32 = 0.01;
 /// Limits that decide when a keyspace is compacted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThresholds {
-    /// Minimum number of tombstones that triggers a compaction, not counting those that earlier
-    /// compactions could not remove.
+    /// Number of tombstones that triggers a compaction. Tombstones that earlier compactions could
+    /// not remove are not counted.
     pub(super) min_tombstones: u64,
     /// Maximum size of each LSM level above the last. One merge processes up to
     /// [`MERGE_TABLES_MAX`] times this size, so a small value keeps merges short. During a long
@@ -49,7 +49,7 @@ impl CompactionThresholds {
 #[derive(Default)]
 pub(super) struct TombstoneCompactor {
     /// For each keyspace, the tombstones left when compaction last made no progress.
-    remaining_tombstones: [u64; Space::COUNT],
+    unremovable_tombstones: [u64; Space::COUNT],
     /// Whether a merge has left obsolete files.
     has_obsolete_files: bool,
 }
@@ -71,11 +71,12 @@ impl TombstoneCompactor {
         thresholds: &CompactionThresholds,
     ) -> fjall::Result<bool> {
         let (tree, tombstone_count) = (&keyspace.tree, keyspace.tree.tombstone_count());
-        let Some(remaining_tombstones) = self.remaining_tombstones.get_mut(space as usize) else {
+        let Some(unremovable_tombstones) = self.unremovable_tombstones.get_mut(space as usize)
+        else {
             return Ok(false);
         };
-        *remaining_tombstones = tombstone_count.min(*remaining_tombstones);
-        if tombstone_count < *remaining_tombstones + thresholds.min_tombstones
+        *unremovable_tombstones = tombstone_count.min(*unremovable_tombstones);
+        if tombstone_count < *unremovable_tombstones + thresholds.min_tombstones
             || tombstone_count * TOMBSTONE_RATIO_DIVISOR < keyspace.approximate_len() as u64
         {
             return Ok(false);
@@ -93,19 +94,19 @@ impl TombstoneCompactor {
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
         // Keep the rows that open views can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        let (version_before, was_busy) = (
+        let (old_version_id, was_busy) = (
             tree.current_version().id(),
             database.active_compactions() > 0,
         );
         let result = tree.compact(Arc::new(strategy), gc_seqno);
-        let has_merged = result.is_ok() && tree.current_version().id() != version_before;
+        let has_merged = result.is_ok() && tree.current_version().id() != old_version_id;
         // Give up on the remaining tombstones after an error, or if there was no progress. A retry
         // after an error would fail again, and leave its partial output on disk until the next
-        // start. A lack of progress does not count while fjall's own compactions run, because those
-        // lock their tables.
+        // start. A lack of progress does not count while fjall's own compactions run, because they
+        // lock the tables that they merge.
         let is_busy = was_busy || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !is_busy) {
-            *remaining_tombstones = tombstone_count;
+            *unremovable_tombstones = tombstone_count;
         }
         self.has_obsolete_files |= has_merged;
         result?;

@@ -1,12 +1,13 @@
 //! A disk's shard store: a log of segments with a rebuildable index.
 //!
 //! Each disk has five threads: `appender` (group commit), two `reader` threads (so that long reads
-//! do not delay short ones), `maintenance` (zeroing ahead, checkpoints) and `compact` (space
-//! reclamation). [`DiskStore`] is the handle that submits jobs to these threads without waiting. It
-//! knows nothing about connections. For the formats, see `docs/ON_DISK.md`.
+//! do not delay short ones), `maintenance` (zeroes segments before they are used, and writes
+//! checkpoints) and `compact` (space reclamation). [`DiskStore`] is the handle that submits jobs to
+//! these threads without waiting. The store knows nothing about connections. For the formats, see
+//! `docs/ON_DISK.md`.
 //!
-//! Invariant: a shard write reports success only with a [`Durable`], which only a completed group
-//! commit creates.
+//! Invariant: a shard write reports success by returning a [`Durable`]. Only a completed group
+//! commit can create that value.
 
 mod appender;
 mod async_disk;
@@ -75,8 +76,8 @@ use view::StoreView;
 
 /// Maximum number of queued jobs for a disk's appender, and for its readers.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Maximum segment size. A restart skips a fixed range of sequence numbers, and that range must
-/// exceed the number of records that a segment can hold.
+/// Maximum segment size. A restart skips a fixed number of record sequence numbers. A segment must
+/// hold fewer records than that number.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A disk's identity and size limits.
@@ -94,9 +95,9 @@ pub struct DiskSettings {
 /// Options for reading a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// Leaves verification to the caller, which checks the blocks against the returned checksum
-    /// table and reports damage by calling [`DiskStore::verify`]. A copy that is known to be
-    /// damaged is still verified here.
+    /// If set, the caller must check the blocks against the returned checksum table, and report
+    /// damage by calling [`DiskStore::verify`]. The store still verifies a shard copy that is known
+    /// to be damaged.
     pub skip_verification: bool,
     /// Gives this read a lower priority than client reads, without starving it.
     pub is_background: bool,
@@ -109,8 +110,8 @@ pub struct DiskStore<M> {
     view: Arc<dyn StoreView>,
     threads: Mutex<StorageThreads>,
     settings: DiskSettings,
-    /// Held for reading by code that relies on a copy staying present, and for writing while copies
-    /// are tombstoned.
+    /// Read-locked to keep shard copies from being deleted. Write-locked while copies are
+    /// tombstoned.
     tombstone_lock: RwLock<()>,
     /// Cached contents of the disk's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
@@ -125,8 +126,8 @@ struct StorageThreads {
 }
 
 impl<M: RecordMemory> DiskStore<M> {
-    /// Initialises an empty directory as a new disk. The caller must ensure that the disk id was
-    /// never used, because an empty directory must not take the place of a known disk.
+    /// Initialises an empty directory as a new disk. The disk id must never have been used before.
+    /// Otherwise the cluster would mistake the empty directory for the known disk.
     pub fn create<D: Disk>(
         disk: D,
         settings: DiskSettings,
@@ -330,8 +331,8 @@ impl<M: RecordMemory> DiskStore<M> {
         job.reject(error);
     }
 
-    /// Tombstones copies. On success, the tombstones are durable and the index rows are removed.
-    /// Missing copies count as deleted.
+    /// Deletes shard copies by writing tombstones. On success, the tombstones are durable and the
+    /// index rows are removed. Missing copies count as deleted.
     pub fn delete(&self, keys: Vec<ShardKey>, callback: DeleteCallback) {
         let (job, error) = match self.append_queue.push(AppendJob::Delete(keys, callback)) {
             Ok(()) => return,
@@ -442,8 +443,8 @@ impl<M> DiskStore<M> {
     /// Prevents copies from being tombstoned while the guard is held. Repair holds the guard while
     /// it confirms that a copy exists.
     ///
-    /// Garbage collection rechecks the cluster map after acquiring the exclusive lock. Its map is
-    /// therefore at least as new as the one under which repair needed the copy.
+    /// Garbage collection rechecks the cluster map after acquiring the exclusive lock. It therefore
+    /// uses a map at least as new as the one that repair used.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.tombstone_lock.read().await
     }
@@ -486,8 +487,8 @@ impl<M> DiskStore<M> {
         self.view.copies(cursor, limit.max(1))
     }
 
-    /// Returns the bytes of tombstoned copies in sealed segments that have not been reclaimed yet.
-    /// Updated every half second, and after a segment is compacted.
+    /// Returns the space that tombstoned copies still occupy in sealed segments, in bytes. Updated
+    /// every half second, and after a segment is compacted.
     pub fn dead_bytes(&self) -> u64 {
         self.view.dead_bytes()
     }
@@ -500,8 +501,7 @@ impl<M> DiskStore<M> {
             .load(Ordering::Relaxed)
     }
 
-    /// Sets the compaction rate limit, which applies unless the disk is nearly full. 0 means
-    /// unlimited.
+    /// Sets the compaction rate limit; 0 means unlimited. A nearly full disk ignores the limit.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
         self.view
             .compaction_rate_and_moved_bytes()
@@ -533,15 +533,15 @@ impl<M> DiskStore<M> {
 
     /// Returns the disk's latency, queue and error metrics.
     pub fn metrics(&self) -> DiskMetrics {
-        let timing = &self.view.health().timers;
+        let timers = &self.view.health().timers;
         DiskMetrics {
             disk: self.settings.disk_id,
-            writes: timing.writes.latencies(),
-            flushes: timing.flushes.latencies(),
-            reads: timing.reads.latencies(),
+            writes: timers.writes.latencies(),
+            flushes: timers.flushes.latencies(),
+            reads: timers.reads.latencies(),
             waiting: (self.append_queue.len() + self.read_queues.len()) as u64,
-            busy_ms: timing.oldest_operation_age_ms(),
-            errors: timing.errors.load(Ordering::Relaxed),
+            busy_ms: timers.oldest_operation_age_ms(),
+            errors: timers.errors.load(Ordering::Relaxed),
             unread_segments: self.rebuild_progress().map_or(0, Progress::remaining),
         }
     }
@@ -557,11 +557,11 @@ impl<M> DiskStore<M> {
         self.append_queue.close();
         self.read_queues.close();
         for thread in appender.into_iter().chain(readers) {
-            join(thread);
+            join_thread(thread);
         }
         self.view.stop();
         for thread in [maintenance, compactor].into_iter().flatten() {
-            join(thread);
+            join_thread(thread);
         }
     }
 }
@@ -572,7 +572,7 @@ impl<M> Drop for DiskStore<M> {
     }
 }
 
-fn join(thread: JoinHandle<()>) {
+fn join_thread(thread: JoinHandle<()>) {
     if thread.join().is_err() {
         tracing::error!("a storage thread panicked");
     }

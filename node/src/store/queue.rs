@@ -2,9 +2,9 @@
 //! in batches.
 //!
 //! Foreground jobs have priority over background jobs (repair and scrub), but every batch includes
-//! a few background jobs. Their share grows with their backlog, so urgent background work can get
-//! more disk time by submitting more jobs at once. Background jobs also yield to the foreground
-//! jobs of a sibling queue, whose thread uses the same disk.
+//! a few background jobs. The longer the background backlog, the more of it a batch takes. An
+//! urgent background task can thus get more disk time by submitting more jobs at once. Background
+//! jobs also yield to the foreground jobs of a sibling queue, whose thread uses the same disk.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of background jobs per batch, which bounds the delay for the next foreground job.
 const BACKGROUND_BATCH_MAX: usize = 8;
-/// Under foreground load, a batch takes `1 / BACKGROUND_DIVISOR` of the waiting background jobs,
+/// Under foreground load, a batch takes `1 / BACKGROUND_SHARE_DIVISOR` of the waiting background jobs,
 /// rounded up.
-const BACKGROUND_DIVISOR: usize = 8;
-/// How long the queue counts as busy after a foreground job, since more tend to follow.
+const BACKGROUND_SHARE_DIVISOR: usize = 8;
+/// How long the queue counts as busy after a foreground job, since more foreground jobs tend to
+/// follow.
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Jobs waiting for one thread.
@@ -24,7 +25,8 @@ pub(super) struct Queue<T> {
     state: Mutex<State<T>>,
     job_available: Condvar,
     capacity: usize,
-    /// Another queue for the same disk. Its foreground jobs make this queue count as busy too.
+    /// Another queue for the same disk. While that queue has foreground jobs, this one also counts
+    /// as busy.
     sibling: Option<Arc<Queue<T>>>,
 }
 
@@ -128,21 +130,21 @@ impl<T> Queue<T> {
 
     /// Like `take_batch`, but does not wait.
     pub(super) fn try_take_batch(&self, batch: &mut Vec<T>, limit: usize) {
-        let is_sibling_active = self.is_sibling_busy(BUSY_WINDOW);
+        let is_sibling_busy = self.is_sibling_busy(BUSY_WINDOW);
         self.state
             .lock()
-            .take_batch(batch, limit, Instant::now(), is_sibling_active);
+            .take_batch(batch, limit, Instant::now(), is_sibling_busy);
     }
 
     /// Returns whether the sibling queue, if any, had a foreground job within the last `window`.
     pub(super) fn is_sibling_busy(&self, window: Duration) -> bool {
         self.sibling
             .as_ref()
-            .is_some_and(|sibling_queue| sibling_queue.had_foreground_job(window))
+            .is_some_and(|sibling_queue| sibling_queue.had_recent_foreground_job(window))
     }
 
     /// Returns whether this queue had a foreground job within the last `window`.
-    fn had_foreground_job(&self, window: Duration) -> bool {
+    fn had_recent_foreground_job(&self, window: Duration) -> bool {
         let state = self.state.lock();
         !state.foreground_jobs.is_empty()
             || state
@@ -187,7 +189,7 @@ impl<T> State<T> {
             || self.last_foreground_at.is_some_and(|last_foreground_at| {
                 now.duration_since(last_foreground_at) < BUSY_WINDOW
             });
-        let divisor = if is_busy { BACKGROUND_DIVISOR } else { 1 };
+        let divisor = if is_busy { BACKGROUND_SHARE_DIVISOR } else { 1 };
         let background_count = self
             .background_jobs
             .len()
@@ -223,11 +225,11 @@ mod tests {
         let hour = Duration::from_secs(3600);
         push_jobs(60, 0);
         assert!(
-            !queue.had_foreground_job(hour),
+            !queue.had_recent_foreground_job(hour),
             "background jobs must not make the queue count as busy"
         );
         push_jobs(0, 40);
-        assert!(queue.had_foreground_job(Duration::ZERO));
+        assert!(queue.had_recent_foreground_job(Duration::ZERO));
         let started_at = Instant::now();
         assert_eq!(
             (take_batch_at(started_at), take_batch_at(started_at)),
@@ -248,7 +250,10 @@ mod tests {
             assert!(take_batch_at(started_at + 2 * BUSY_WINDOW).1 > 0);
         }
         assert_eq!(queue.drain().len(), 1);
-        assert!(queue.had_foreground_job(hour) && !queue.had_foreground_job(Duration::ZERO));
+        assert!(
+            queue.had_recent_foreground_job(hour)
+                && !queue.had_recent_foreground_job(Duration::ZERO)
+        );
     }
 
     #[test]

@@ -53,7 +53,7 @@ impl AdvertisedEndpoint {
         }
     }
 
-    /// Whether the endpoint is worth trying from this host.
+    /// Returns false if the endpoint is a socket on another host. Does not contact the peer.
     pub fn is_reachable(&self) -> bool {
         self.host.is_none() || self.host == HostId::current()
     }

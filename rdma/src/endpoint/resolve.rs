@@ -50,7 +50,7 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
     name: &HostName,
     resolver: impl FnOnce(String) -> F,
 ) -> io::Result<Vec<SocketAddr>> {
-    let (mut lookup_rx, cached_addresses) = start_lookup(name.name(), resolver);
+    let (mut lookup_rx, cached_addresses) = join_or_start_lookup(name.name(), resolver);
     let addresses = match timeout(
         CACHE_FALLBACK_TIMEOUT.scaled(),
         wait_for_lookup(&mut lookup_rx),
@@ -76,12 +76,12 @@ pub async fn connect_stream(host_port: &HostPort, timeout: Duration) -> io::Resu
     match host_port {
         HostPort::Ip(address) => TcpStream::connect(address).await,
         HostPort::Name(name) => {
-            connect_first(&resolve(name).await?, timeout, TcpStream::connect).await
+            connect_to_first_reachable(&resolve(name).await?, timeout, TcpStream::connect).await
         }
     }
 }
 
-async fn connect_first<T, F: Future<Output = io::Result<T>>>(
+async fn connect_to_first_reachable<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
     total_timeout: Duration,
     connect: impl Fn(SocketAddr) -> F,
@@ -99,7 +99,8 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     result
 }
 
-/// Returns the addresses to listen on for a host name that peers resolve themselves.
+/// Returns the addresses to listen on when `name` is advertised to peers, which resolve it on their
+/// own hosts.
 ///
 /// Many systems map their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`),
 /// which other machines cannot reach. If this machine's own name resolves only to loopback
@@ -119,7 +120,7 @@ fn listen_addresses_on_host(
     name: &str,
     addresses: Vec<IpAddr>,
 ) -> io::Result<Vec<IpAddr>> {
-    let without_domain = |name: &str| {
+    let short_hostname = |name: &str| {
         name.split('.')
             .next()
             .unwrap_or_default()
@@ -127,7 +128,7 @@ fn listen_addresses_on_host(
     };
     let first_address = addresses.first().copied();
     reachable_addresses(name, addresses).or_else(|error| {
-        if without_domain(local_hostname) != without_domain(name) {
+        if short_hostname(local_hostname) != short_hostname(name) {
             return Err(error);
         }
         let wildcard: IpAddr = match first_address {
@@ -143,8 +144,8 @@ fn listen_addresses_on_host(
     })
 }
 
-/// Returns those of `addresses` that other machines can reach. Loopback addresses are kept only if
-/// `name` contains `localhost`.
+/// Removes the loopback addresses, which other machines cannot reach, unless `name` contains
+/// `localhost`. Fails if that removes all addresses.
 pub fn reachable_addresses(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     let is_localhost = name.to_ascii_lowercase().contains("localhost");
     let (loopback_addresses, other_addresses): (Vec<_>, Vec<_>) = addresses
@@ -193,7 +194,7 @@ async fn system_lookup(name: String) -> LookupResult {
 }
 
 /// Joins the running lookup of a name, or starts one. Also returns the last known addresses.
-fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
+fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     name: &str,
     resolver: impl FnOnce(String) -> F,
 ) -> (watch::Receiver<Option<LookupResult>>, Vec<IpAddr>) {
@@ -265,10 +266,11 @@ mod tests {
             true => Ok(address),
             false => std::future::pending().await,
         };
-        let result = connect_first(&addresses, Duration::from_millis(300), connect).await;
+        let result =
+            connect_to_first_reachable(&addresses, Duration::from_millis(300), connect).await;
         assert_eq!(result.unwrap(), addresses[1]);
         let timeout_result =
-            connect_first(&addresses[2..], Duration::from_millis(10), connect).await;
+            connect_to_first_reachable(&addresses[2..], Duration::from_millis(10), connect).await;
         assert_eq!(timeout_result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
@@ -326,14 +328,14 @@ mod tests {
     async fn failed_lookup_falls_back_to_cached_address() {
         let name = host("host-that-moves:9101");
         let test_address = |last_octet| IpAddr::from([10, 0, 0, last_octet]);
-        let resolve_returning =
+        let resolve_with_mock_result =
             async |result: LookupResult| resolve_with(&name, |_| async { result }).await;
         let unknown_host = || {
             Err(LookupError::Resolver(
                 io::Error::other("no such host").into(),
             ))
         };
-        let message = resolve_returning(unknown_host())
+        let message = resolve_with_mock_result(unknown_host())
             .await
             .unwrap_err()
             .to_string();
@@ -343,14 +345,14 @@ mod tests {
         );
         for last_octet in [1, 2] {
             assert_eq!(
-                resolve_returning(Ok(vec![test_address(last_octet)]))
+                resolve_with_mock_result(Ok(vec![test_address(last_octet)]))
                     .await
                     .unwrap(),
                 [SocketAddr::new(test_address(last_octet), 9101)]
             );
         }
         assert_eq!(
-            resolve_returning(unknown_host()).await.unwrap(),
+            resolve_with_mock_result(unknown_host()).await.unwrap(),
             [SocketAddr::new(test_address(2), 9101)]
         );
         // A hung lookup causes only a short delay, and no second lookup is started.
@@ -359,7 +361,9 @@ mod tests {
             .unwrap();
         assert_eq!(fallback_addresses, [SocketAddr::new(test_address(2), 9101)]);
         assert_eq!(
-            resolve_returning(Ok(vec![test_address(3)])).await.unwrap(),
+            resolve_with_mock_result(Ok(vec![test_address(3)]))
+                .await
+                .unwrap(),
             [SocketAddr::new(test_address(2), 9101)]
         );
     }

@@ -83,7 +83,7 @@ async fn cancelled_seal_returns_buffer_to_pool() {
 fn grant_with_unlimited_ttl_never_expires() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
-    let far_future = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
+    let in_100_years = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
     for (ttl, has_expired) in [(WHILE_CONNECTED, false), (LONG_TTL, true)] {
         let grant = grant_write(
             &table,
@@ -95,7 +95,7 @@ fn grant_with_unlimited_ttl_never_expires() {
         .unwrap();
         let state = table.state.lock();
         assert_eq!(
-            state.entries[&grant.remote().key].has_expired(far_future),
+            state.entries[&grant.remote().key].has_expired(in_100_years),
             has_expired,
             "{ttl:?}"
         );

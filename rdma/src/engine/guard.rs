@@ -13,7 +13,8 @@ use std::sync::Arc;
 /// Called once the rkey has been invalidated.
 pub(crate) type RevocationCallback = Box<dyn FnOnce() + Send>;
 
-/// A peer's access right on a device. Dropping it revokes the right synchronously.
+/// A peer's right to access memory, as enforced by the RDMA device. Dropping it revokes the right
+/// synchronously.
 pub(crate) trait Permission: Send {
     /// Revokes the right, and calls `on_revoked` once the rkey has been invalidated, which may be
     /// before this returns.
@@ -24,7 +25,7 @@ pub(crate) trait Permission: Send {
 pub(super) struct RevocationHandle(Arc<Mutex<State>>);
 
 enum State {
-    Open(Box<dyn Permission>),
+    Active(Box<dyn Permission>),
     /// Revocation is in progress; these callbacks are waiting for it.
     Revoking(Vec<RevocationCallback>),
     Revoked,
@@ -32,14 +33,14 @@ enum State {
 
 impl RevocationHandle {
     pub(super) fn new(permission: Box<dyn Permission>) -> Self {
-        Self(Arc::new(Mutex::new(State::Open(permission))))
+        Self(Arc::new(Mutex::new(State::Active(permission))))
     }
 
     /// Revokes the key on the device, and calls `on_revoked` once the key is invalid.
     pub(super) fn revoke(&self, on_revoked: RevocationCallback) {
         let mut state = self.0.lock();
         match std::mem::replace(&mut *state, State::Revoked) {
-            State::Open(permission) => {
+            State::Active(permission) => {
                 *state = State::Revoking(vec![on_revoked]);
                 drop(state);
                 let shared_state = self.0.clone();
@@ -67,12 +68,12 @@ impl RevocationHandle {
         Self(self.0.clone())
     }
 
-    /// Whether revocation has not started.
+    /// Whether the permission is still in force. Also false while another thread holds the lock.
     #[cfg(feature = "verbs")]
     pub(super) fn is_active(&self) -> bool {
         self.0
             .try_lock()
-            .is_some_and(|state| matches!(*state, State::Open(_)))
+            .is_some_and(|state| matches!(*state, State::Active(_)))
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct QueuePair {
     pub(crate) id: u64,
     pub(crate) pool: Pool,
     pub(crate) tunables: Tunables,
-    /// Set during setup, which may finish after the queue pair is created.
+    /// Set during connection setup, which may finish after the queue pair is created.
     pub(crate) peer_private_data: OnceLock<Vec<u8>>,
     /// Set once encryption has been negotiated.
     pub(crate) protection: OnceLock<Protection>,
@@ -109,7 +109,7 @@ impl QueuePair {
     }
 }
 
-/// Set once, when a provider's tasks have released all their resources.
+/// A one-time signal that a provider's tasks have released all their resources.
 #[derive(Default)]
 pub(crate) struct ShutdownSignal {
     is_set: std::sync::atomic::AtomicBool,

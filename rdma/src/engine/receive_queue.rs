@@ -1,7 +1,8 @@
 //! The bounded, ordered queue of messages and immediate values that wait for `recv`. If the queue
 //! stays full, the sender's operation fails with receiver-not-ready.
 //!
-//! Invariant: everything that arrived before the error state is delivered before the error.
+//! Invariant: `receive` returns all entries that arrived before the connection failed, and only
+//! then the error.
 
 use crate::config::{RECEIVE_QUEUE_ENTRIES_MAX, Tunables};
 use crate::{ConnectionError, OperationError};
@@ -60,9 +61,9 @@ impl ReceiveQueue {
         }
     }
 
-    /// Waits until there is space for one entry, within the receiver-not-ready delay and retry
-    /// count. The space is still free at the following `push`, because only the engine pushes, one
-    /// operation at a time.
+    /// Waits until there is space for one entry, or fails once the receiver-not-ready retries are
+    /// used up. The space stays free until the caller's `push`, because the engine is the only
+    /// producer and handles one operation at a time.
     pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {

@@ -88,8 +88,8 @@ pub(crate) struct SendState {
     /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) last_sequence: u64,
     pub(crate) is_failed: bool,
-    /// Sequence number of the operation that was at the head of the queue at the last check, and
-    /// when it was first seen there.
+    /// The operation that was at the head of the queue at the last check: its sequence number, and
+    /// when it was first seen at the head.
     head_first_seen: Option<(u64, Instant)>,
 }
 
@@ -126,7 +126,7 @@ impl SendQueue {
         }
     }
 
-    /// Waits for queue entries, in FIFO order.
+    /// Waits for free queue entries and reserves them. Waiters are served in FIFO order.
     pub(crate) async fn reserve(
         &self,
         operation_count: u32,
@@ -153,8 +153,8 @@ impl SendQueue {
         }
     }
 
-    /// Completes all operations up to and including `sequence`, for providers whose completions
-    /// carry no data. Fails if one of them is a READ.
+    /// Completes all operations up to and including `sequence`. Fails if one of the operations is a
+    /// READ, because this kind of completion carries no data.
     pub(crate) fn complete_through(&self, sequence: u64) -> Result<(), OperationError> {
         let mut completed_count = 0;
         let mut state = self.state.lock();

@@ -12,9 +12,9 @@
 //! the returned value lives. A queue pair that exposes memory has its own protection domain, so its
 //! keys are useless to other peers.
 //!
-//! A peer with a dynamically connected (DC) target is reached without any exchange
-//! ([`ForeignDomain::connect_dc_target`](crate::ForeignDomain::connect_dc_target)), on devices that
-//! support DC.
+//! A peer with a dynamically connected (DC) target can be reached without exchanging queue pair
+//! parameters ([`ForeignDomain::connect_dc_target`](crate::ForeignDomain::connect_dc_target)), on
+//! devices that support DC.
 //!
 //! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control,
 //! messages and retries.
@@ -100,8 +100,8 @@ impl RemoteAddress {
 pub enum PeerAccess {
     /// No access: only this end posts operations.
     None,
-    /// The peer may WRITE. The queue pair has its own protection domain, in which only receives can
-    /// be posted.
+    /// The peer may WRITE. The queue pair has its own protection domain, and this end can post only
+    /// receives.
     WriteOnly,
     /// The peer may READ and WRITE. For trusted peers.
     ReadWrite,

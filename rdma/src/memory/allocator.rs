@@ -1,6 +1,6 @@
 //! A pool's page allocator. It tracks *runs* (ranges of consecutive free pages), and merges
-//! adjacent ones. It allocates from the smallest run that fits, and among equal runs from the
-//! lowest address. Every operation is O(log n).
+//! adjacent ones. It allocates from the smallest run that fits. Among runs of equal size, it picks
+//! the one with the lowest address. Every operation is O(log n).
 //!
 //! This best-fit policy tends to reuse pages, so the end of a pool stays untouched and never
 //! becomes resident. The allocator only tracks page numbers, and never touches memory.
@@ -16,7 +16,9 @@ const SCAN_RUNS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Allocator {
+    /// Maps each run's first page to its length in pages.
     runs_by_page: BTreeMap<u32, u32>,
+    /// Each run as (length in pages, first page).
     runs_by_size: BTreeSet<(u32, u32)>,
     free_page_count: u32,
 }
@@ -50,12 +52,12 @@ impl Allocator {
             .runs_by_size
             .range((page_count, 0)..)
             .take(SCAN_RUNS_MAX);
-        let (run, start) = runs.find_map(|&(run, first_page)| {
+        let (run, start) = runs.find_map(|&(run_len, first_page)| {
             let (start, end) = (
                 first_page.max(page_range.start),
-                (first_page + run).min(page_range.end),
+                (first_page + run_len).min(page_range.end),
             );
-            (end.saturating_sub(start) >= page_count).then_some(((run, first_page), start))
+            (end.saturating_sub(start) >= page_count).then_some(((run_len, first_page), start))
         })?;
         Some(self.allocate_from_run(run, start, page_count))
     }
@@ -83,38 +85,38 @@ impl Allocator {
     }
 
     /// Frees a run that `allocate` returned, or a part of one.
-    pub(crate) fn release(&mut self, first_page: u32, pages: u32) {
-        if pages == 0 {
+    pub(crate) fn release(&mut self, first_page: u32, page_count: u32) {
+        if page_count == 0 {
             return;
         }
-        self.free_page_count += pages;
-        let (mut first_page, mut pages) = (first_page, pages);
+        self.free_page_count += page_count;
+        let (mut first_page, mut page_count) = (first_page, page_count);
         if let Some((&previous_start, &previous_len)) =
             self.runs_by_page.range(..first_page).next_back()
             && previous_start + previous_len == first_page
         {
             self.remove(previous_start, previous_len);
-            (first_page, pages) = (previous_start, previous_len + pages);
+            (first_page, page_count) = (previous_start, previous_len + page_count);
         }
-        if let Some(&next_len) = self.runs_by_page.get(&(first_page + pages)) {
-            self.remove(first_page + pages, next_len);
-            pages += next_len;
+        if let Some(&next_len) = self.runs_by_page.get(&(first_page + page_count)) {
+            self.remove(first_page + page_count, next_len);
+            page_count += next_len;
         }
-        self.insert(first_page, pages);
+        self.insert(first_page, page_count);
     }
 
     pub(crate) fn free_pages(&self) -> u32 {
         self.free_page_count
     }
 
-    fn insert(&mut self, first_page: u32, pages: u32) {
-        self.runs_by_page.insert(first_page, pages);
-        self.runs_by_size.insert((pages, first_page));
+    fn insert(&mut self, first_page: u32, page_count: u32) {
+        self.runs_by_page.insert(first_page, page_count);
+        self.runs_by_size.insert((page_count, first_page));
     }
 
-    fn remove(&mut self, first_page: u32, pages: u32) {
+    fn remove(&mut self, first_page: u32, page_count: u32) {
         self.runs_by_page.remove(&first_page);
-        self.runs_by_size.remove(&(pages, first_page));
+        self.runs_by_size.remove(&(page_count, first_page));
     }
 }
 
@@ -130,33 +132,33 @@ mod tests {
             let mut allocator = Allocator::new(256);
             let mut used_pages = [false; 256];
             let mut allocations: Vec<(u32, u32)> = Vec::new();
-            for (should_allocate, pages, index) in steps {
+            for (should_allocate, page_count, index) in steps {
                 if should_allocate || allocations.is_empty() {
                     // Try the upper half first.
-                    let upper_half_page = if pages % 2 == 0 { allocator.allocate_within(pages, &(128..256)) } else { None };
-                    prop_assert!(upper_half_page.is_none_or(|first| first >= 128));
-                    match upper_half_page.or_else(|| allocator.allocate(pages)) {
-                        Some(first) => {
-                            for page in first..first + pages {
+                    let upper_half_page = if page_count % 2 == 0 { allocator.allocate_within(page_count, &(128..256)) } else { None };
+                    prop_assert!(upper_half_page.is_none_or(|first_page| first_page >= 128));
+                    match upper_half_page.or_else(|| allocator.allocate(page_count)) {
+                        Some(first_page) => {
+                            for page in first_page..first_page + page_count {
                                 prop_assert!(!used_pages[page as usize]);
                                 used_pages[page as usize] = true;
                             }
-                            allocations.push((first, pages));
+                            allocations.push((first_page, page_count));
                         }
                         None => {
                             let longest_free_run = used_pages.split(|used| *used).map(<[bool]>::len).max().unwrap_or(0);
-                            prop_assert!(longest_free_run < pages as usize);
+                            prop_assert!(longest_free_run < page_count as usize);
                         }
                     }
                 } else {
-                    let (first, pages) = allocations.swap_remove(index.index(allocations.len()));
-                    used_pages[first as usize..(first + pages) as usize].fill(false);
-                    allocator.release(first, pages);
+                    let (first_page, page_count) = allocations.swap_remove(index.index(allocations.len()));
+                    used_pages[first_page as usize..(first_page + page_count) as usize].fill(false);
+                    allocator.release(first_page, page_count);
                 }
                 prop_assert_eq!(allocator.free_pages() as usize, used_pages.iter().filter(|used| !**used).count());
             }
-            for (first, pages) in allocations {
-                allocator.release(first, pages);
+            for (first_page, page_count) in allocations {
+                allocator.release(first_page, page_count);
             }
             prop_assert_eq!(allocator.allocate(256), Some(0));
         }

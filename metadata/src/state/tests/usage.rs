@@ -1,5 +1,6 @@
-//! Tests of bucket usage and quota shares. Usage after arbitrary command sequences is checked by
-//! the model tests instead.
+//! Tests of bucket usage and quota shares. A share is the part of a bucket's quota that one
+//! metadata group enforces. Usage after arbitrary command sequences is checked by the model tests
+//! instead.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::versions::{delete_version, put_version};
@@ -12,7 +13,7 @@ use tenfour_metadata_client::api::cluster::{
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, QuotaShare};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 
-fn set_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
+fn set_quota_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
     let shares = vec![
         (MetaGroupId(2), QuotaShare::default()),
         (GROUP, QuotaShare { objects, bytes }),
@@ -36,7 +37,7 @@ fn put(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> IndexRepl
 fn quota_share_is_enforced_to_the_byte() {
     let mut replica = Replica::new();
     replica.count_usage(u32::MAX);
-    set_share(&mut replica, Some(2), Some(10));
+    set_quota_share(&mut replica, Some(2), Some(10));
     assert_eq!(put(&mut replica, 1, "a", 11), quota_exceeded(1, 11));
     put(&mut replica, 2, "a", 7).unwrap();
     assert_eq!(put(&mut replica, 3, "b", 4), quota_exceeded(1, 4));
@@ -52,11 +53,11 @@ fn quota_share_is_enforced_to_the_byte() {
     assert_eq!(
         put(&mut replica, 5, "a", 11),
         quota_exceeded(0, 1),
-        "a duplicate should get the recorded rejection"
+        "a retried command should get its original rejection"
     );
 
-    // When usage is over the share, writes that do not increase it are still accepted.
-    set_share(&mut replica, Some(0), Some(0));
+    // When usage is over the share, writes that do not increase usage are still accepted.
+    set_quota_share(&mut replica, Some(0), Some(0));
     put(&mut replica, 8, "a", 9).unwrap();
     assert_eq!(put(&mut replica, 9, "a", 10), quota_exceeded(0, 1));
     replica.run(id(1, 10), delete_command("a")).unwrap();
@@ -73,7 +74,7 @@ fn quota_share_is_enforced_to_the_byte() {
 fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     let mut replica = Replica::new();
     replica.count_usage(u32::MAX);
-    set_share(&mut replica, Some(1), Some(10 * MIB));
+    set_quota_share(&mut replica, Some(1), Some(10 * MIB));
     let upload = UploadId(id(1, 1));
     replica.run(upload.0, create_upload_command("k")).unwrap();
     let mut put_part = |sequence, number, size| {
@@ -117,7 +118,7 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
 fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
     let mut replica = Replica::new();
     replica.count_usage(u32::MAX);
-    set_share(&mut replica, Some(2), Some(10));
+    set_quota_share(&mut replica, Some(2), Some(10));
     let put = |replica: &mut Replica, sequence| {
         let id = id(1, sequence);
         replica.run(

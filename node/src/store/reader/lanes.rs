@@ -6,7 +6,8 @@ use super::ReadJob;
 use crate::store::queue::{PushError, Queue};
 use std::sync::Arc;
 
-/// Largest fetch in the short lane. Objects up to this size are packed whole into shared stripes.
+/// Maximum size of a fetch that uses the short lane. Objects up to this size are packed whole into
+/// shared stripes.
 const SHORT_READ_BYTES_MAX: u32 = 256 << 10;
 
 pub(in crate::store) struct ReadLanes<M> {
@@ -106,7 +107,10 @@ mod tests {
             lanes.push(job, is_background).is_ok()
         };
         assert!(push(SHORT_READ_BYTES_MAX + 1, false) && push(SHORT_READ_BYTES_MAX + 1, false));
-        assert!(!push(SHORT_READ_BYTES_MAX + 1, false), "its queue is full");
+        assert!(
+            !push(SHORT_READ_BYTES_MAX + 1, false),
+            "the long lane should be full"
+        );
         assert!(push(SHORT_READ_BYTES_MAX, false) && push(1, true));
         assert!(
             lanes

@@ -1,5 +1,5 @@
-//! Grant handles, held by the granting side. Writable memory can be read only after the peer can no
-//! longer modify it.
+//! Grant handles, held by the granting side. Memory granted for writing becomes readable locally
+//! only after the grant is *sealed*: revoked, with no WRITE still in progress.
 
 use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKey, GrantTable, GrantedMemory};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
@@ -42,7 +42,7 @@ impl Grant<Open> {
         let encrypted_writes = handle.take_encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(GrantedMemory::Writable(buffer))) => Some(buffer),
-            // The engine always returns the buffer, in the `drop` of `IncomingWrite`.
+            // The buffer always arrives: dropping the `IncomingWrite` sends it.
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
@@ -248,13 +248,13 @@ pub(crate) fn random_key(
     Ok(GrantKey::Random)
 }
 
-fn check_range(range: &Range<usize>, buffer_bytes: usize) -> Result<(u64, u32), GrantError> {
+fn check_range(range: &Range<usize>, buffer_len: usize) -> Result<(u64, u32), GrantError> {
     let bytes = range
         .end
         .checked_sub(range.start)
         .ok_or(GrantError::OutOfRange)?;
     let bytes = u32::try_from(bytes).map_err(|_| GrantError::OutOfRange)?;
-    if range.end > buffer_bytes {
+    if range.end > buffer_len {
         return Err(GrantError::OutOfRange);
     }
     Ok((range.start as u64, bytes))
