@@ -1,5 +1,5 @@
 //! The NUMA nodes that this process may run on, and their distances to devices. The topology is
-//! read from `/sys/devices/system/node`, under a root directory that tests can replace.
+//! read from `/sys/devices/system/node`. Tests can substitute another root directory for `/`.
 //!
 //! If the process can run on only one node, as on most machines, this module makes no NUMA
 //! decisions or queries.
@@ -46,14 +46,14 @@ impl NumaTopology {
         })
     }
 
-    /// Reads the topology under `root`, restricted to the CPUs that `may_run_on` accepts.
-    pub(crate) fn read(root: &Path, may_run_on: impl Fn(usize) -> bool) -> Self {
+    /// Reads the topology under `root`, restricted to the CPUs that `is_cpu_allowed` accepts.
+    pub(crate) fn read(root: &Path, is_cpu_allowed: impl Fn(usize) -> bool) -> Self {
         let dir = root.join("sys/devices/system/node");
         let read_file = |name: &str| read_to_string(dir.join(name)).unwrap_or_default();
         let online_nodes = parse_id_list(&read_file("online"));
         let read_node = |node_id: usize| {
             let mut cpus = parse_id_list(&read_file(&format!("node{node_id}/cpulist")));
-            cpus.retain(|cpu| may_run_on(*cpu));
+            cpus.retain(|cpu| is_cpu_allowed(*cpu));
             let distance_text = read_file(&format!("node{node_id}/distance"));
             let distance_values = distance_text
                 .split_whitespace()
@@ -139,13 +139,13 @@ mod tests {
             [Some(0), Some(1), None].map(|device_node| two_node_topology.distance_to(device_node)),
             [10, 10, 10]
         );
-        let second_node_topology = topology_for_cpus(&[3]);
+        let node_1_topology = topology_for_cpus(&[3]);
         assert_eq!(
-            [Some(0), Some(1)].map(|device_node| second_node_topology.distance_to(device_node)),
+            [Some(0), Some(1)].map(|device_node| node_1_topology.distance_to(device_node)),
             [21, 10]
         );
         assert_eq!(
-            second_node_topology.current_node(),
+            node_1_topology.current_node(),
             None,
             "a process on a single NUMA node must have no preferred node"
         );

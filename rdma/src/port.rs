@@ -1,8 +1,8 @@
 //! The ports of a host's RDMA devices, read from `/sys/class/infiniband` (see the kernel's
 //! Documentation/ABI/stable/sysfs-class-infiniband).
 //!
-//! Paths are relative to a root directory that tests can replace. Neither a library nor the `verbs`
-//! feature is needed.
+//! Paths are relative to a root directory that tests can replace. This module needs neither
+//! libibverbs nor the `verbs` feature.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -29,7 +29,7 @@ pub struct RdmaPort {
     pub is_software: bool,
     /// Whether the link is up and configured.
     pub is_active: bool,
-    /// The device's NUMA node, on hosts with several.
+    /// The device's NUMA node, or `None` if the host has only one NUMA node.
     pub numa_node: Option<usize>,
     /// The port's network interface, such as `eth1`.
     pub interface: Option<String>,
@@ -49,7 +49,7 @@ impl RdmaPort {
             () if read_port_attribute("link_layer") == "InfiniBand" => PortKind::InfiniBand,
             () => PortKind::Roce,
         };
-        let gid_indexes = list_dir(&device_dir.join("ports").join(number).join("gids"));
+        let gid_indexes = sorted_dir_entries(&device_dir.join("ports").join(number).join("gids"));
         let gids = gid_indexes.iter().filter_map(|index| {
             let gid: Ipv6Addr = read_port_attribute(&format!("gids/{index}")).parse().ok()?;
             (!gid.is_unspecified()).then(|| {
@@ -71,7 +71,7 @@ impl RdmaPort {
             dev_port.is_ok_and(|dev_port| number.parse() == Ok(dev_port + 1))
         };
         let find_device_interface = || {
-            let interfaces = list_dir(&device_dir.join("device/net"));
+            let interfaces = sorted_dir_entries(&device_dir.join("device/net"));
             interfaces
                 .iter()
                 .find(belongs_to_port)
@@ -136,8 +136,8 @@ impl RdmaPort {
 /// Returns all RDMA ports in the sysfs tree under `root`.
 pub fn list_ports(root: &Path) -> Vec<RdmaPort> {
     let (devices_dir, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
-    for device in list_dir(&devices_dir) {
-        let port_numbers = list_dir(&devices_dir.join(&device).join("ports"));
+    for device in sorted_dir_entries(&devices_dir) {
+        let port_numbers = sorted_dir_entries(&devices_dir.join(&device).join("ports"));
         ports.extend(
             port_numbers
                 .iter()
@@ -154,7 +154,7 @@ fn read_trimmed(path: &Path) -> String {
         .unwrap_or_default()
 }
 
-fn list_dir(dir: &Path) -> Vec<String> {
+fn sorted_dir_entries(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries
         .map(|entry| entry.file_name().to_string_lossy().into_owned())

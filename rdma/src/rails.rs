@@ -1,9 +1,9 @@
 //! This host's rails. A rail is an RDMA port with its own link to the other hosts.
 //!
-//! Connections to a peer with several addresses rotate among those addresses, so that together the
-//! connections use all links. The kernel's routing table determines which port leads to an address.
-//! Routes are tried in this order: through active RDMA ports, nearest to this process's CPUs first;
-//! through other interfaces; through ports that are down.
+//! If a peer has several addresses, successive connections use them round-robin, so that all links
+//! are used. The kernel's routing table determines which port leads to an address. Routes through
+//! active RDMA ports are tried first, starting with the port nearest to this process's CPUs. Routes
+//! through other interfaces come next, and routes through ports that are down come last.
 
 use crate::numa::NumaTopology;
 use crate::port::{RdmaPort, list_ports};
@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 /// How long the list of ports is cached. Building it reads hundreds of small sysfs files, and a
 /// process may connect to many peers at once.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// UDP port used for route lookups; nothing is sent to it.
-const PLACEHOLDER_PORT: u16 = 9;
+const ROUTE_LOOKUP_PORT: u16 = 9;
 
 /// A snapshot of the host's rails.
 pub(crate) struct Rails {
@@ -58,12 +58,12 @@ impl Rails {
         )
     }
 
-    /// Like `discover`, but cached for `REFRESH_INTERVAL`.
+    /// Like `discover`, but cached for `CACHE_TTL`.
     fn cached() -> Arc<Self> {
         static CACHE: Mutex<Option<(Instant, Arc<Rails>)>> = Mutex::new(None);
         let mut cache = CACHE.lock();
         if let Some((read_at, rails)) = &*cache
-            && read_at.elapsed() < REFRESH_INTERVAL
+            && read_at.elapsed() < CACHE_TTL
         {
             return rails.clone();
         }
@@ -145,9 +145,9 @@ impl Rails {
         match rail {
             Some(Rail {
                 is_active: true,
-                numa_distance: distance,
+                numa_distance,
                 ..
-            }) => Route::Rail(*distance),
+            }) => Route::Rail(*numa_distance),
             Some(_) => Route::Down,
             None => Route::Other,
         }
@@ -155,21 +155,21 @@ impl Rails {
 }
 
 /// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternative
-/// routes to the peer, and are sorted best route first. `rotation` selects which of several equally
+/// routes to the peer, and are sorted best route first. `start_index` selects which of several equally
 /// good endpoints comes first.
-pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
-    if !has_alternatives(&endpoints) {
+pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, start_index: usize) -> Vec<Endpoint> {
+    if !has_alternative_routes(&endpoints) {
         return endpoints;
     }
     let rails = Rails::cached();
-    sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint))
+    sort_by_route(endpoints, start_index, |endpoint| rails.route_to(endpoint))
 }
 
 /// Sorts each run of adjacent `verbs` endpoints. Endpoints that are reached through this host's
 /// nearest ports come first, and those reached through ports that are down come last. Endpoints of
 /// other providers keep their order.
 pub fn sort_nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
-    if !has_alternatives(&endpoints) {
+    if !has_alternative_routes(&endpoints) {
         return endpoints;
     }
     let rails = Rails::discover();
@@ -179,7 +179,7 @@ pub fn sort_nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     })
 }
 
-fn has_alternatives(endpoints: &[Endpoint]) -> bool {
+fn has_alternative_routes(endpoints: &[Endpoint]) -> bool {
     endpoints
         .windows(2)
         .any(|pair| matches!(pair, [a, b] if a.provider() == b.provider()))
@@ -187,7 +187,7 @@ fn has_alternatives(endpoints: &[Endpoint]) -> bool {
 
 fn sort_by_route(
     endpoints: Vec<Endpoint>,
-    rotation: usize,
+    start_index: usize,
     route_to: impl Fn(&Endpoint) -> Route,
 ) -> Vec<Endpoint> {
     let mut routes: Vec<_> = endpoints
@@ -197,7 +197,7 @@ fn sort_by_route(
     for alternatives in routes.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
         alternatives.sort_by_key(|(route, _)| *route);
         for equal_routes in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
-            equal_routes.rotate_left(rotation % equal_routes.len());
+            equal_routes.rotate_left(start_index % equal_routes.len());
         }
     }
     routes.into_iter().map(|(_, endpoint)| endpoint).collect()
@@ -217,7 +217,7 @@ fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((wildcard_address, 0)).ok()?;
-    socket.connect((destination, PLACEHOLDER_PORT)).ok()?;
+    socket.connect((destination, ROUTE_LOOKUP_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -252,10 +252,10 @@ mod tests {
         )
     }
 
-    fn sorted_endpoints(rails: &Rails, endpoints: &[&str], rotation: usize) -> Vec<String> {
+    fn sorted_endpoints(rails: &Rails, endpoints: &[&str], start_index: usize) -> Vec<String> {
         let endpoints = endpoints.iter().map(|text| text.parse().unwrap()).collect();
         let ordered_endpoints =
-            sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint));
+            sort_by_route(endpoints, start_index, |endpoint| rails.route_to(endpoint));
         ordered_endpoints.iter().map(ToString::to_string).collect()
     }
 
@@ -296,19 +296,19 @@ mod tests {
     #[test]
     fn numa_bound_process_prefers_local_device() {
         let peer_endpoints = ["verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
-        for rotation in 0..2 {
+        for start_index in 0..2 {
             assert_eq!(
-                sorted_endpoints(&mock_rails(&[0]), &peer_endpoints, rotation),
+                sorted_endpoints(&mock_rails(&[0]), &peer_endpoints, start_index),
                 peer_endpoints
             );
             assert_eq!(
-                sorted_endpoints(&mock_rails(&[2, 3]), &peer_endpoints, rotation),
+                sorted_endpoints(&mock_rails(&[2, 3]), &peer_endpoints, start_index),
                 [peer_endpoints[1], peer_endpoints[0]]
             );
         }
         #[cfg(feature = "verbs")]
         assert_eq!(
-            [&[1][..], &[3], &[0, 3]].map(|processors| mock_rails(processors).nearest_numa_nodes()),
+            [&[1][..], &[3], &[0, 3]].map(|cpus| mock_rails(cpus).nearest_numa_nodes()),
             [vec![0], vec![1], vec![0, 1]]
         );
     }

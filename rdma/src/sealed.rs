@@ -7,8 +7,8 @@ use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice};
 
-/// Returns the number of send queue entries that a chain needs once it is encrypted. A trailing
-/// WRITE needs an extra entry, for the message that announces the WRITE to the peer.
+/// Returns the number of send queue entries that a chain of operations needs once it is encrypted.
+/// A trailing WRITE needs an extra entry, for the message that announces the WRITE to the peer.
 pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)
@@ -16,7 +16,7 @@ pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
 
 /// Encrypts a chain of operations. The result must be posted before the next chain is encrypted.
 pub(crate) fn seal(
-    seal_guard: &mut EncryptGuard<'_>,
+    encryption_guard: &mut EncryptGuard<'_>,
     chain: Vec<(Operation, Completer)>,
 ) -> Result<Vec<(Operation, Completer)>, OperationError> {
     let mut encrypted_chain = Vec::with_capacity(chain.len() + 1);
@@ -29,12 +29,19 @@ pub(crate) fn seal(
                 destination,
                 immediate,
             } => {
-                push_write_notice(seal_guard, &mut encrypted_chain, pending_notice.take());
+                push_write_notice(
+                    encryption_guard,
+                    &mut encrypted_chain,
+                    pending_notice.take(),
+                );
                 let mut buffer = source
                     .try_unfreeze()
                     .map_err(|_| OperationError::LocalProtection)?;
-                let write_notice =
-                    seal_guard.encrypt_write(&mut buffer, destination.key, destination.address);
+                let write_notice = encryption_guard.encrypt_write(
+                    &mut buffer,
+                    destination.key,
+                    destination.address,
+                );
                 let write_operation = Operation::Write {
                     source: buffer.freeze(),
                     destination,
@@ -53,11 +60,11 @@ pub(crate) fn seal(
                         Some(write_notice)
                     }
                     earlier_notice => {
-                        push_write_notice(seal_guard, &mut encrypted_chain, earlier_notice);
+                        push_write_notice(encryption_guard, &mut encrypted_chain, earlier_notice);
                         None
                     }
                 };
-                let message = seal_guard
+                let message = encryption_guard
                     .encrypt_message(
                         write_notice.as_ref(),
                         &MessageBody::Message(message.to_vec()),
@@ -68,17 +75,17 @@ pub(crate) fn seal(
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
     }
-    push_write_notice(seal_guard, &mut encrypted_chain, pending_notice);
+    push_write_notice(encryption_guard, &mut encrypted_chain, pending_notice);
     Ok(encrypted_chain)
 }
 
 fn push_write_notice(
-    seal_guard: &mut EncryptGuard<'_>,
+    encryption_guard: &mut EncryptGuard<'_>,
     encrypted_chain: &mut Vec<(Operation, Completer)>,
     pending_notice: Option<(WriteNotice, MessageBody, Completer)>,
 ) {
     if let Some((write_notice, body, completer)) = pending_notice {
-        let message = seal_guard
+        let message = encryption_guard
             .encrypt_message(Some(&write_notice), &body)
             .into();
         encrypted_chain.push((Operation::Send { message }, completer));

@@ -1,4 +1,5 @@
-//! Fabric selection: one named provider, or the best that both ends support.
+//! Selects the fabric provider: either the one that the configuration names, or the best one that
+//! both ends support.
 //!
 //! Invariant: if the configuration names a provider, only that provider is used. A [`Fabric`] never
 //! silently falls back to another provider.
@@ -18,7 +19,7 @@ const PROVIDER_PREFERENCE: [Provider; 3] = [Provider::Verbs, Provider::Shm, Prov
 /// The `fabric` setting: `auto`, `verbs`, `shm` or `tcp`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Fabric {
-    /// Every provider available on this machine. The one to use is chosen per peer.
+    /// Every provider available on this machine. The provider is chosen separately for each peer.
     #[default]
     Auto,
     /// Only this provider.
@@ -115,18 +116,18 @@ impl Provider {
             #[cfg(feature = "verbs")]
             Self::Verbs => crate::verbs::available(),
             #[cfg(not(feature = "verbs"))]
-            Self::Verbs => Err(Unavailable::new(NO_VERBS)),
+            Self::Verbs => Err(Unavailable::new(NO_VERBS_MESSAGE)),
         }
     }
 }
 
 #[cfg(not(feature = "verbs"))]
-const NO_VERBS: &str = "this build has no verbs support: build with --features verbs (needs libibverbs-dev, \
+const NO_VERBS_MESSAGE: &str = "this build has no verbs support: build with --features verbs (needs libibverbs-dev, \
      librdmacm-dev, pkg-config and libclang)";
 
 impl Fabric {
-    /// Returns the providers that this process uses, in order of preference. Logs those that `auto`
-    /// skips.
+    /// Returns the providers that this process uses, in order of preference. With `auto`,
+    /// unavailable providers are logged and skipped.
     pub fn providers(self) -> Result<Vec<Provider>, SelectionError> {
         match self {
             Self::Only(provider) => match provider.check_available() {
@@ -223,8 +224,8 @@ fn is_available(provider: Provider) -> bool {
 enum ListenSpec {
     /// An endpoint with an explicit provider.
     Endpoint(Endpoint),
-    /// Endpoints that an address without a provider may stand for. Only those with an enabled
-    /// provider are used.
+    /// The possible endpoints for an address that names no provider. Only endpoints of enabled
+    /// providers are used.
     Candidates(Vec<Endpoint>),
 }
 

@@ -1,6 +1,6 @@
 //! The setup messages exchanged between the handshake and the first operation: a request, then an
 //! accept or reject. They have a fixed size, so that file descriptors can be attached to the first
-//! byte, and are authenticated with the session key.
+//! byte. Each message is authenticated with the session key.
 //!
 //! ```text
 //! 0 kind   1 provider   2 length of private data   3..59 private data   59 encryption (tcp)   60..64 zero
@@ -17,6 +17,7 @@ use crate::{ClusterKey, ConnectError, Provider};
 
 /// Size of an encoded setup message.
 pub(crate) const SETUP_BYTES: usize = 128;
+/// Length of the part of a message that the MAC covers.
 pub(crate) const SIGNED_BYTES: usize = 96;
 const ENCRYPTION_OFFSET: usize = 59;
 
@@ -45,8 +46,8 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Interprets `self`, the response to a request that offered `offer`. Returns whether the
-    /// connection is encrypted.
+    /// Checks the peer's response (`self`) against this end's encryption `offer`. Returns whether
+    /// the connection is encrypted, or an error if the peer rejected the connection.
     pub(crate) fn negotiate_encryption(
         &self,
         offer: EncryptionOffer,

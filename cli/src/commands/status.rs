@@ -34,12 +34,12 @@ use tenfour_types::{DiskId, NodeId};
 /// Options of `tenfour status`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArguments {
-    /// For monitoring: print one line saying whether N more nodes and one metadata replica may be
-    /// lost. Exits with status 1 if not.
+    /// For monitoring: print one line saying whether the cluster can tolerate losing N more nodes
+    /// and one metadata replica. Exits with status 1 if not.
     #[arg(id = "check", long = "check", value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_nodes: Option<usize>,
-    /// Like --check, but for N more disks. If this option is used alone or with `--check 0`, having
-    /// fewer than three metadata replicas does not fail the check.
+    /// Like --check, but for N more disks. Three metadata replicas are required only if --check is
+    /// also given with N > 0.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
     /// Also show the gateways' internal counters, and the next free ids.
@@ -69,7 +69,8 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     let report = Report::collect(&metadata, session).await?;
     let used_ids = UsedIds::fetch(&metadata).await?;
     report.print(session);
-    // Scripts written for earlier releases read these tables from `status --data`.
+    // Scripts written for earlier releases parse the counter tables in the output of `status
+    // --data`.
     let is_read_by_script = session.local_dir().is_some() && !stdout().is_terminal();
     if let Some(counters) = &report.counters
         && (arguments.verbose || is_read_by_script)
@@ -156,7 +157,7 @@ impl Report {
             .for_each(|split| outln!(session, "{split}"));
         locations::to_text(overview.locations.as_ref())
             .iter()
-            .for_each(|moves| outln!(session, "{moves}"));
+            .for_each(|line| outln!(session, "{line}"));
         keys::to_text(&self.config, self.counters.as_ref())
             .iter()
             .for_each(|line| outln!(session, "{line}"));
@@ -169,7 +170,7 @@ impl Report {
     fn print_internals(&self, session: &Session) {
         let status = &self.overview.health.status;
         if let Some(counters) = &self.counters {
-            print_counters(session, counters);
+            print_counter_summary(session, counters);
         }
         if !status.fences_pending.is_empty() {
             outln!(
@@ -294,7 +295,7 @@ impl Report {
 fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     let Verdict {
         state,
-        summary: sentence,
+        summary,
         findings,
         details,
     } = Verdict::new(health);
@@ -302,7 +303,7 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
         session,
         "health: {}: {}",
         state.name(),
-        host_names.annotate(&sentence)
+        host_names.annotate(&summary)
     );
     findings
         .iter()
@@ -310,10 +311,11 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     details
         .iter()
         .for_each(|line| session.print(host_names.annotate(line)));
-    let describe_tolerance = |unit: &str, tolerated_count: Option<usize>| match tolerated_count {
+    let describe_tolerance = |component: &str, tolerated_count: Option<usize>| match tolerated_count
+    {
         _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
         None => "some objects cannot be read".to_owned(),
-        Some(0) => format!("NO further {unit} may be lost"),
+        Some(0) => format!("NO further {component} may be lost"),
         Some(count) => format!("any {count} more may be lost"),
     };
     let down_node_count = health
@@ -384,7 +386,7 @@ fn print_counter_tables(session: &Session, counters: &Counters) {
     );
 }
 
-fn print_counters(session: &Session, counters: &Counters) {
+fn print_counter_summary(session: &Session, counters: &Counters) {
     let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
     outln!(
         session,

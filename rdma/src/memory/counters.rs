@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct HostCounters {
     /// Bytes of externally owned memory that the domain currently uses.
     pub adopted_bytes: u64,
-    /// Number of device registrations since the domain was opened.
+    /// Number of memory registrations with RDMA devices since the domain was opened.
     pub registrations: u64,
     /// Number of zero-copy transfers: device grants and device WRITEs.
     pub device_transfers: u64,
-    /// Bytes in those transfers.
+    /// Total bytes of the zero-copy transfers.
     pub device_bytes: u64,
 }
 

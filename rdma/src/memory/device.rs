@@ -2,11 +2,11 @@
 //! can access that memory. It does so through a DMA-BUF, the kernel's mechanism for sharing memory
 //! between drivers.
 //!
-//! The CPU never touches device memory, so there are no buffers for it, only grants
-//! ([`crate::Connection::grant_device_read`]).
+//! The CPU never touches device memory, so it cannot be used as a `Buffer`. It can only be granted
+//! to a peer ([`crate::Connection::grant_device_read`]).
 //!
-//! Invariant: as in [`super::host`], the memory's owner is dropped after the last grant and
-//! registration.
+//! Invariant: as in [`super::host`], the memory's owner is dropped only after the last grant and
+//! registration have been dropped.
 
 use super::buffer::Keepalive;
 use super::host::{AdoptedMemory, DmaBuf};
@@ -81,8 +81,8 @@ impl DeviceRegion {
         self.memory.is_writable()
     }
 
-    /// Returns another handle to the same memory. `keepalive` is dropped once that handle and the
-    /// grants made through it are gone; grants made through other handles do not delay this.
+    /// Returns another handle to the same memory. `keepalive` is dropped once the new handle and
+    /// its grants are dropped, even if other handles still have grants.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),

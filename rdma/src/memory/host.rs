@@ -1,10 +1,10 @@
 //! Externally owned memory that a domain's connections use directly, such as the buffers of a
 //! training job.
 //!
-//! Such memory is *adopted* by the domain, and never copied into the pool. A
-//! [`HostRegion`](super::HostRegion) hands out the same [`Buffer`](super::Buffer)s and
-//! [`Frozen`](super::Frozen)s as the pool does. They can be granted and posted as usual, over the
-//! providers that can reach them:
+//! The domain *adopts* such memory: it uses the memory in place, and never copies it into the pool.
+//! A [`HostRegion`](super::HostRegion) hands out the same [`Buffer`](super::Buffer)s and
+//! [`Frozen`](super::Frozen)s as the pool does. They can be granted and posted like pool memory,
+//! with one exception:
 //!
 //! | | `shm` | `tcp` | `verbs` |
 //! |---|---|---|---|
@@ -33,17 +33,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// Base address of adopted memory in the address space that peers see. It lies beyond any pool, and
-/// is not a real address. All adopted regions share it, and are told apart by their grants' keys.
+/// is not a real address. All adopted regions use this base; a grant's key identifies the region.
 const ADOPTED_MEMORY_BASE: usize = 1 << 45;
 /// RDMA devices require an I/O address to have the same offset within its page as the real address.
-/// Peer-visible offsets preserve the real address modulo this size, so that the requirement is also
-/// met for huge pages.
+/// To meet this requirement for huge pages too, the address that peers see equals the real address
+/// modulo this size.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The owner of memory that a domain may use for as long as the owner lives.
+/// Owns a range of memory. A domain may use that memory until the owner is dropped.
 ///
-/// Dropping the owner releases the memory. That may happen on any thread, during a transfer's
-/// completion, so it must not block.
+/// Dropping the owner releases the memory. The drop must not block, because it may run on any
+/// thread, while a transfer completes.
 ///
 /// # Safety
 ///

@@ -109,9 +109,9 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Faults in all pages now, so that a shortage of huge pages is reported as an error. Otherwise
-    /// the first access to a page would raise SIGBUS if the cgroup allows no huge pages.
-    /// `fallocate` is not used, because it would ignore the preferred NUMA node.
+    /// Faults in all pages now, so that a shortage of huge pages is reported as an error.
+    /// Otherwise, in a cgroup that allows no huge pages, the first access to a page would raise
+    /// SIGBUS. `fallocate` is not used, because it would ignore the preferred NUMA node.
     #[cfg(feature = "verbs")]
     fn populate(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
@@ -184,17 +184,17 @@ impl Mapping {
         }
     }
 
-    /// Sets the preferred NUMA node for a partition, whose pages must not be resident yet. Failure
-    /// only costs performance.
+    /// Sets the preferred NUMA node for a partition. The partition's pages must not be resident
+    /// yet. Failure only costs performance.
     #[cfg(feature = "verbs")]
     fn set_preferred_node(&self, partition: &NumaPartition) {
         const MPOL_PREFERRED: libc::c_long = 1; // From linux/mempolicy.h.
         let mut node_mask = [0u64; 16];
         let (node, range) = (partition.node, partition.bytes());
-        let Some(word) = node_mask.get_mut(node / 64) else {
+        let Some(mask_word) = node_mask.get_mut(node / 64) else {
             return;
         };
-        *word = 1 << (node % 64);
+        *mask_word = 1 << (node % 64);
         let mask_bits = node_mask.len() * 64 + 1;
         debug_assert!(range.end <= self.bytes);
         let start = self.base.as_ptr().wrapping_add(range.start);
@@ -235,7 +235,7 @@ impl Mapping {
     }
 }
 
-/// Logs how to enable huge pages for shared memory if they are disabled.
+/// If huge pages are disabled for shared memory, logs how to enable them.
 fn log_huge_page_hint() {
     let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
     if setting.is_ok_and(|setting| setting.contains("[never]") || setting.contains("[deny]")) {

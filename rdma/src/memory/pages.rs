@@ -32,7 +32,7 @@ pub enum LeaseError {
     )]
     LargerThanPool { bytes: usize, capacity_bytes: usize },
     /// Too many leases are already waiting.
-    #[error("too many requests are waiting for memory from the RDMA buffer pool")]
+    #[error("too many requests are waiting for memory from the fabric memory pool")]
     Overloaded,
 }
 
@@ -105,7 +105,7 @@ impl PagePool {
     /// memory.
     pub(super) fn create(
         bytes: usize,
-        nodes: &[usize],
+        numa_nodes: &[usize],
         create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
     ) -> io::Result<Arc<Self>> {
         let pages = bytes.div_ceil(PAGE_BYTES).max(1);
@@ -113,7 +113,7 @@ impl PagePool {
         let bytes = pages
             .checked_mul(PAGE_BYTES)
             .ok_or(io::ErrorKind::InvalidInput)?;
-        let partitions = partition(page_count, nodes);
+        let partitions = partition(page_count, numa_nodes);
         let mapping = create_mapping(bytes, &partitions)?;
         let state = Mutex::new(State {
             allocator: Allocator::new(page_count),
@@ -207,7 +207,7 @@ impl PagePool {
             self.has_waiters.store(true, Ordering::Release);
             receiver
         };
-        let mut guard = WaitGuard {
+        let mut guard = WaiterGuard {
             pool: self,
             receiver: Some(receiver),
         };
@@ -249,12 +249,15 @@ impl PagePool {
         let served_waiters = {
             let mut state = self.state.lock();
             state.allocator.release(first_page, page_count);
-            self.serve_waiters(&mut state)
+            self.allocate_for_waiters(&mut state)
         };
-        wake_waiters(served_waiters);
+        send_pages_to_waiters(served_waiters);
     }
 
-    fn serve_waiters(self: &Arc<Self>, state: &mut State) -> Vec<(oneshot::Sender<Pages>, Pages)> {
+    fn allocate_for_waiters(
+        self: &Arc<Self>,
+        state: &mut State,
+    ) -> Vec<(oneshot::Sender<Pages>, Pages)> {
         let mut served_waiters = Vec::new();
         while let Some(waiter) = state.waiters.pop_front() {
             if waiter.sender.is_closed() {
@@ -283,24 +286,24 @@ impl PagePool {
     }
 }
 
-/// Sends each waiter its pages. Must be called without the state lock: the pages of a cancelled
-/// waiter are dropped here, and dropping them takes that lock.
-fn wake_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
+/// Sends each waiter its pages. The caller must not hold the state lock, because dropping a
+/// cancelled waiter's pages takes that lock.
+fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
     for (sender, pages) in served_waiters {
         drop(sender.send(pages));
     }
 }
 
 /// A waiter's position in the queue. Dropping the guard may unblock the waiters behind it.
-struct WaitGuard<'a> {
+struct WaiterGuard<'a> {
     pool: &'a Arc<PagePool>,
     receiver: Option<oneshot::Receiver<Pages>>,
 }
 
-impl Drop for WaitGuard<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         drop(self.receiver.take());
-        let served_waiters = self.pool.serve_waiters(&mut self.pool.state.lock());
-        wake_waiters(served_waiters);
+        let served_waiters = self.pool.allocate_for_waiters(&mut self.pool.state.lock());
+        send_pages_to_waiters(served_waiters);
     }
 }

@@ -7,7 +7,7 @@
 use super::PAGE_BYTES;
 use std::ops::Range;
 
-/// Partitions are aligned to huge pages, since a huge page belongs to one node.
+/// Partitions are aligned to huge pages, since a huge page cannot span NUMA nodes.
 const PAGES_PER_HUGE_PAGE: u32 = 512;
 
 /// The pages of a pool that are placed on one NUMA node.
@@ -26,16 +26,16 @@ impl NumaPartition {
 }
 
 /// Divides `page_count` pages evenly among `numa_nodes`.
-pub(super) fn partition(page_count: u32, nodes: &[usize]) -> Vec<NumaPartition> {
+pub(super) fn partition(page_count: u32, numa_nodes: &[usize]) -> Vec<NumaPartition> {
     let pages_per_node = page_count
-        .div_ceil(nodes.len().max(1) as u32)
+        .div_ceil(numa_nodes.len().max(1) as u32)
         .next_multiple_of(PAGES_PER_HUGE_PAGE);
-    let boundary = |index: u32| index.saturating_mul(pages_per_node).min(page_count);
+    let partition_start = |index: u32| index.saturating_mul(pages_per_node).min(page_count);
     (0..)
-        .zip(nodes)
+        .zip(numa_nodes)
         .map(|(index, node)| NumaPartition {
             node: *node,
-            pages: boundary(index)..boundary(index + 1),
+            pages: partition_start(index)..partition_start(index + 1),
         })
         .collect()
 }

@@ -1,4 +1,5 @@
-//! A registered memory region, leased as buffers in FIFO order ([`super::pages`]).
+//! A region of registered memory, from which buffers are allocated (*leased*) in FIFO order
+//! ([`super::pages`]).
 
 use super::PAGE_BYTES;
 use super::buffer::{Buffer, Frozen};
@@ -14,7 +15,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Pool {
     shared: Arc<PagePool>,
-    /// The preferred NUMA node; `None` means the calling thread's.
+    /// The preferred NUMA node; `None` means the node that the calling thread runs on.
     preferred_node: Option<usize>,
 }
 

@@ -77,8 +77,8 @@ impl HostRegion {
     /// # Safety
     ///
     /// Nothing else may access these bytes until the buffer, and everything made from it, is
-    /// dropped. If the caller cannot prevent such access, the contents of the bytes are
-    /// unspecified, but this crate's memory management never depends on those contents.
+    /// dropped. If the caller cannot prevent such access, the bytes have unspecified values. This
+    /// crate's memory management never depends on their values.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .checked_len(&range)
@@ -162,15 +162,15 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    /// Sets a flag when dropped.
-    struct DropTracker {
+    /// Host memory that sets a flag when it is dropped.
+    struct DropTrackedMemory {
         bytes: LeakedBox,
         is_writable: bool,
         is_dropped: Arc<AtomicBool>,
     }
 
     // SAFETY: as for `LeakedBox`.
-    unsafe impl HostMemory for DropTracker {
+    unsafe impl HostMemory for DropTrackedMemory {
         fn start(&self) -> NonNull<u8> {
             self.bytes.start()
         }
@@ -184,17 +184,17 @@ mod tests {
         }
     }
 
-    impl Drop for DropTracker {
+    impl Drop for DropTrackedMemory {
         fn drop(&mut self) {
             self.is_dropped.store(true, Ordering::Release);
         }
     }
 
-    fn tracked_memory(is_writable: bool) -> (DropTracker, Arc<AtomicBool>) {
+    fn tracked_memory(is_writable: bool) -> (DropTrackedMemory, Arc<AtomicBool>) {
         let is_dropped = Arc::new(AtomicBool::new(false));
         let bytes = LeakedBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
         (
-            DropTracker {
+            DropTrackedMemory {
                 bytes,
                 is_writable,
                 is_dropped: is_dropped.clone(),

@@ -4,10 +4,10 @@
 //! ```text
 //! 0    produced    total bytes of descriptors written to the ring
 //! 64   completed   number of the peer's operations executed, in order
-//! 128  status      0, or why the operation after `completed` was rejected
-//! 192  reads done  number of our READs whose bytes we have copied out
+//! 128  status      0, or the error code of the rejected operation (the one after `completed`)
+//! 192  reads done  number of this end's READs whose data has been copied from the peer's pool
 //! 256  sleeping    odd while the reactor sleeps; incremented at each change
-//! 320  awaited     wake us when this operation of ours is completed
+//! 320  awaited     sequence number of the local operation whose completion must wake this end
 //! 384  closed      0; 1: in the error state; 2: also no longer accessing the peer's memory
 //! 4096 ring        RING_BYTES, indexed by position modulo RING_BYTES
 //! ```

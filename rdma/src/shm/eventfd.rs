@@ -1,4 +1,4 @@
-//! The eventfds that wake this end's reactor and the peer's.
+//! The eventfds that wake each end's reactor (the task that serves a connection).
 
 use super::control::{ControlWord, PeerControl};
 use rustix::event::{EventfdFlags, eventfd};
@@ -54,20 +54,20 @@ impl Doorbell {
 
     /// Wakes the peer if it is asleep, at most once per sleep.
     ///
-    /// No wake-up is lost. This end stores new work, fences, then loads the peer's sleep counter.
-    /// The peer stores its sleep counter, fences, then checks for work again. At least one of the
-    /// two therefore sees the other's store.
+    /// No wake-up is lost. This end publishes new work, executes a memory fence, and then loads the
+    /// peer's sleep counter. The peer stores its sleep counter, executes a memory fence, and then
+    /// checks for work again. At least one of the two therefore sees the other's store.
     pub(super) fn ring(&self, peer_control: &PeerControl) {
         fence(Ordering::SeqCst);
         let sleep_count = peer_control.load(ControlWord::Sleeping);
         if sleep_count & 1 == 1
             && self.last_sleep_count.swap(sleep_count, Ordering::Relaxed) != sleep_count
         {
-            self.ring_always();
+            self.ring_unconditionally();
         }
     }
 
-    pub(super) fn ring_always(&self) {
+    pub(super) fn ring_unconditionally(&self) {
         // Ignore errors: a full or invalid eventfd harms only the peer.
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }

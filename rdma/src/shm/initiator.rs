@@ -9,12 +9,12 @@ use crate::engine::send_queue::{Completer, Operation, PendingOperation, SendStat
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{Ordering, fence};
 
-/// Producer state of our ring. Locked only while the send queue is locked.
+/// Producer state of this end's ring. Locked only while the send queue is locked.
 #[derive(Default)]
 pub(super) struct RingProducer {
-    /// Total bytes ever written to the ring. The next field counts those of them that belong to
-    /// completed operations, and are therefore free again.
+    /// Total bytes ever written to the ring.
     produced_bytes: u64,
+    /// Total ring bytes of completed operations. These bytes can be reused.
     freed_bytes: u64,
     /// Sequence number of the newest operation in the ring.
     last_sequence: u64,
@@ -68,7 +68,7 @@ impl ShmLink {
         }
     }
 
-    /// Processes the peer's completions and rejections.
+    /// Processes the operations that the peer has completed or rejected.
     pub(super) fn reap_completions(&self) {
         // Load the status first: once it is set, the completed count is final.
         let status = self.peer_control.load(ControlWord::Status);
@@ -113,11 +113,11 @@ impl ShmLink {
             return Err(OperationError::RemoteOperation);
         }
         let mut reaped_count = 0;
-        while let Some(mut front) = state
+        while let Some(mut oldest_operation) = state
             .pending
-            .pop_front_if(|front| front.sequence <= completed_count)
+            .pop_front_if(|oldest_operation| oldest_operation.sequence <= completed_count)
         {
-            if let Operation::Read { buffer, source } = &mut front.operation {
+            if let Operation::Read { buffer, source } = &mut oldest_operation.operation {
                 let destination = buffer.get_mut(..source.bytes as usize).unwrap_or_default();
                 let offset = source.address.wrapping_sub(ADDRESS_BASE);
                 if !self.peer_pool.copy_out(offset, destination) {
@@ -127,8 +127,8 @@ impl ShmLink {
                 self.own_control
                     .store(ControlWord::ReadsDone, ring.copied_read_count);
             }
-            ring.freed_bytes = front.ring_end.unwrap_or(ring.freed_bytes);
-            front.succeed();
+            ring.freed_bytes = oldest_operation.ring_end.unwrap_or(ring.freed_bytes);
+            oldest_operation.succeed();
             reaped_count += 1;
         }
         self.reaped_count

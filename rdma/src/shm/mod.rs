@@ -5,9 +5,10 @@
 //! descriptors for the operations that this end has posted, and counters of the peer's operations
 //! that this end has executed. Each end also exports its **pool**, which all its connections share.
 //!
-//! The peer maps both read-only from sealed memfds, so neither end can modify or truncate memory
-//! that the other relies on. The file descriptors are passed over a Unix socket, after both ends
-//! have authenticated with the cluster key. The socket closes when the peer dies for any reason.
+//! The peer maps the control block and the pool read-only, from sealed memfds, so neither end can
+//! modify or truncate memory that the other relies on. The file descriptors are passed over a Unix
+//! socket, after both ends have authenticated with the cluster key. The socket closes when the peer
+//! dies for any reason.
 //!
 //! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one
 //!   copy. Because the responder does the copy, even a stalled initiator cannot touch the
@@ -19,7 +20,7 @@
 //!
 //! Limits: a peer can *read* the whole pool, not only granted ranges. Peers of one pool must trust
 //! each other with its contents, so an external client gets its own domain. A hostile peer can also
-//! cause this end's writes to the shared eventfd to block.
+//! block this end's writes to the shared eventfd.
 //!
 //! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A peer
 //! that changes its memory meanwhile harms only itself.
@@ -74,7 +75,7 @@ pub(crate) struct ShmLink {
     /// Exports that wait to be mapped, by token. `None` at the accepting end, which takes none.
     received_exports: Mutex<Option<VecDeque<(u64, OwnedFd)>>>,
     ring: Mutex<RingProducer>,
-    /// Number of our operations whose completions we have processed.
+    /// Number of this end's operations whose completions have been processed.
     reaped_count: AtomicU64,
     /// Memory of failed operations that the peer may still be copying from.
     quarantine: Mutex<Vec<Operation>>,
@@ -129,7 +130,7 @@ impl ShmLink {
         self.quarantine.lock().extend(quarantined_operations);
         self.own_control
             .store(ControlWord::Closed, control::CLOSING);
-        self.doorbell.ring_always();
+        self.doorbell.ring_unconditionally();
         self.failure_notify.notify_one();
     }
 }

@@ -14,9 +14,9 @@ use std::ptr::{NonNull, null_mut};
 /// `f_type` of a memfd backed by normal pages. A hugetlb memfd is rejected, because accessing it
 /// can fault if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// Once this much of the mapping has been read, its pages are released, since they count toward our
-/// resident set. Peers reuse their buffers, so a steady load usually stays below the limit and
-/// causes no page faults.
+/// Pages that have been read count toward this process's resident set, so they are released once
+/// they exceed this size. Peers reuse their buffers, so a steady load usually stays below the limit
+/// and causes no page faults.
 const RESIDENT_BYTES_MAX: usize = 16 << 20;
 /// The amount that the kernel maps per fault (`fault_around_bytes`).
 const GRANULE_BYTES: usize = 64 << 10;
@@ -24,7 +24,7 @@ const GRANULE_BYTES: usize = 64 << 10;
 pub(super) struct PeerMapping {
     base: NonNull<u8>,
     bytes: usize,
-    /// The granules that were read since the pages were last released.
+    /// The indexes of the `GRANULE_BYTES` blocks that were read since the pages were last released.
     resident_granules: Mutex<BTreeSet<usize>>,
 }
 
@@ -35,8 +35,8 @@ unsafe impl Send for PeerMapping {}
 unsafe impl Sync for PeerMapping {}
 
 impl PeerMapping {
-    /// Maps a memfd, after checking that it is exactly `bytes` bytes long and can never shrink or
-    /// fault.
+    /// Maps a memfd, after checking that it is exactly `bytes` bytes long and is sealed and backed
+    /// by normal pages, so that accessing it cannot raise SIGBUS.
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let invalid_data = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
@@ -189,11 +189,11 @@ mod tests {
     /// Copying from a peer's pool must not grow our resident set without bound.
     #[test]
     fn copied_pages_do_not_stay_resident() {
-        const BYTES: usize = 64 << 20;
-        let sealed_mapping = Mapping::create("test", BYTES).unwrap();
-        let peer_mapping = PeerMapping::map(sealed_mapping.file(), BYTES).unwrap();
+        const MAPPING_BYTES: usize = 64 << 20;
+        let sealed_mapping = Mapping::create("test", MAPPING_BYTES).unwrap();
+        let peer_mapping = PeerMapping::map(sealed_mapping.file(), MAPPING_BYTES).unwrap();
         let mut buffer = vec![0; 1 << 20];
-        for offset in (0..BYTES).step_by(buffer.len()) {
+        for offset in (0..MAPPING_BYTES).step_by(buffer.len()) {
             assert!(peer_mapping.copy_out(offset as u64, &mut buffer));
         }
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();

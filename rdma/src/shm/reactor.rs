@@ -20,8 +20,8 @@ use tokio::io::Interest;
 
 /// Number of bytes to copy before the task notifies the peer of its completions and yields.
 const BYTES_PER_YIELD: usize = 512 << 10;
-/// Nominal cost of each operation, counted toward the next yield, so that a stream of empty
-/// operations also yields.
+/// Each operation counts as this many extra bytes toward `BYTES_PER_YIELD`, so that the task also
+/// yields during a series of empty operations.
 const OPERATION_COST_BYTES: usize = 4 << 10;
 /// Number of spin polls between yields.
 const POLLS_PER_YIELD: u32 = 8;
@@ -37,19 +37,19 @@ pub(super) async fn run(link: Arc<ShmLink>) {
 
 struct Reactor<'a> {
     link: &'a ShmLink,
-    /// Total bytes consumed from the peer's ring. `completed_count` is the number of operations in
-    /// those bytes.
+    /// Total bytes consumed from the peer's ring.
     consumed_bytes: u64,
+    /// Number of the peer's operations that have been executed.
     completed_count: u64,
     /// The value of `completed_count` when `notify_peer` last ran.
     notified_count: u64,
     /// The source memory of READs that the peer may still be copying, oldest first.
-    /// `unpinned_count` counts the sources that were already released.
     pinned_sources: VecDeque<Frozen>,
+    /// Number of READ sources that have been released.
     unpinned_count: u64,
     sleep_count: u64,
     bytes_since_yield: usize,
-    peer_gone: bool,
+    is_peer_gone: bool,
 }
 
 impl<'a> Reactor<'a> {
@@ -72,7 +72,7 @@ impl<'a> Reactor<'a> {
             unpinned_count,
             sleep_count,
             bytes_since_yield,
-            peer_gone: false,
+            is_peer_gone: false,
         }
     }
 
@@ -82,7 +82,7 @@ impl<'a> Reactor<'a> {
         // Load the peer's close state before reading the ring, so that every operation that the
         // peer posted before it closed or died is executed.
         let peer_close_state = link.peer_control.load(ControlWord::Closed);
-        let is_peer_gone = self.peer_gone;
+        let is_peer_gone = self.is_peer_gone;
         let ring_result = self.process_ring().await;
         self.notify_peer();
         if let Err(error) = ring_result
@@ -99,9 +99,9 @@ impl<'a> Reactor<'a> {
         } else if is_peer_gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
-        // Test the `Closed` word instead of the error state, because `fail` sets that word last.
-        // `fail` may be running on another thread, and until it finishes, a READ may still be
-        // copying from the peer's memory.
+        // Another thread may still be in `fail`. Until that call finishes, a READ may be copying
+        // from the peer's memory. `fail` sets the `Closed` word last, so test that word instead of
+        // the error state.
         link.own_control.load(ControlWord::Closed) >= CLOSING
     }
 
@@ -264,8 +264,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Wakes the peer if it is asleep and is waiting for an operation that has completed since the
-    /// last call.
+    /// Wakes the peer if it is asleep and one of the operations that it awaits has completed since
+    /// the last call.
     fn notify_peer(&mut self) {
         if self.completed_count == self.notified_count {
             return;
@@ -311,7 +311,7 @@ impl<'a> Reactor<'a> {
             tokio::select! {
                 () = link.wake_event.wait() => {}
                 () = link.failure_notify.notified() => {}
-                () = wait_for_hangup(link) => self.peer_gone = true,
+                () = wait_for_hangup(link) => self.is_peer_gone = true,
             }
         }
         link.own_control
@@ -344,11 +344,11 @@ impl<'a> Reactor<'a> {
         link.own_control.store(ControlWord::Closed, STOPPED);
         // Only a few more wake-ups are needed. From here on, ring the doorbell unconditionally, and
         // stop announcing sleeps in the control block.
-        link.doorbell.ring_always();
-        while !self.peer_gone && link.peer_control.load(ControlWord::Closed) != STOPPED {
+        link.doorbell.ring_unconditionally();
+        while !self.is_peer_gone && link.peer_control.load(ControlWord::Closed) != STOPPED {
             tokio::select! {
                 () = link.wake_event.wait() => {}
-                () = wait_for_hangup(link) => self.peer_gone = true,
+                () = wait_for_hangup(link) => self.is_peer_gone = true,
             }
         }
         link.quarantine.lock().clear();

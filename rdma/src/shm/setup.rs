@@ -1,5 +1,5 @@
-//! Connection setup over a Unix socket: the handshake, then three file descriptors in each
-//! direction.
+//! Connection setup over a Unix socket: after the handshake, each end sends the other three file
+//! descriptors.
 
 use super::control::{OwnControl, PeerControl};
 use super::eventfd::{Doorbell, WakeEvent};
@@ -236,9 +236,9 @@ async fn receive_setup(
 ) -> Result<(Setup, ExportedFds), ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     let mut exported_fds = Vec::new();
-    let mut filled_bytes = 0;
+    let mut total_received_bytes = 0;
     while let Some(rest) = bytes
-        .get_mut(filled_bytes..)
+        .get_mut(total_received_bytes..)
         .filter(|rest| !rest.is_empty())
     {
         let received_bytes = socket
@@ -263,10 +263,10 @@ async fn receive_setup(
         if received_bytes == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
-        filled_bytes += received_bytes;
+        total_received_bytes += received_bytes;
         if exported_fds.len() > EXPORTED_FD_COUNT {
             return Err(ConnectError::Setup(
-                "too many file descriptors were attached",
+                "too many file descriptors were attached to the shm setup message",
             ));
         }
     }

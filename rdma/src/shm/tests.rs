@@ -38,7 +38,7 @@ impl MaliciousPeer {
     fn new(pool: &Pool) -> Self {
         let (control, peer_pool) = (
             OwnControl::create().unwrap(),
-            Mapping::create("liar", 1 << 16).unwrap(),
+            Mapping::create("malicious-peer", 1 << 16).unwrap(),
         );
         let peer_resources = setup::PeerResources {
             control: PeerControl::map(control.file()).unwrap(),
@@ -55,7 +55,12 @@ impl MaliciousPeer {
             local_socket,
             Role::Acceptor,
         );
-        let config = DomainConfig::new(Provider::Shm, "liar", ClusterKey::generate(), 4096);
+        let config = DomainConfig::new(
+            Provider::Shm,
+            "malicious-peer",
+            ClusterKey::generate(),
+            4096,
+        );
         let connection = Connection::new(OpenLink::new(
             Link::Shm(link.clone()),
             Domain::open(config).unwrap(),
@@ -68,12 +73,12 @@ impl MaliciousPeer {
         }
     }
 
-    fn wake(&self) {
+    fn wake_link(&self) {
         rustix::io::write(self.link.wake_event.file(), &1u64.to_ne_bytes()).unwrap();
     }
 }
 
-fn descriptors() -> impl Strategy<Value = Vec<u8>> {
+fn descriptor_or_garbage() -> impl Strategy<Value = Vec<u8>> {
     let well_formed = (
         any::<u64>(),
         any::<u64>(),
@@ -108,7 +113,7 @@ proptest! {
     #[test]
     fn malicious_peer_cannot_corrupt_or_leak_memory(
         control_values in prop::array::uniform7(prop_oneof![Just(0), 0..200u64, any::<u64>()]),
-        ring_bytes in descriptors(),
+        ring_contents in descriptor_or_garbage(),
         read_count in 0u32..4,
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -124,11 +129,11 @@ proptest! {
                 let source = Remote { address: control_values[0], bytes: 64, key: 0 };
                 completions.push(peer.connection.post_read(buffer, source).await.unwrap());
             }
-            peer.control.write_ring(0, &ring_bytes);
+            peer.control.write_ring(0, &ring_contents);
             for (word, value) in CONTROL_WORDS.into_iter().zip(control_values) {
                 peer.control.store(word, value);
             }
-            peer.wake();
+            peer.wake_link();
             tokio::time::sleep(Duration::from_millis(1)).await;
             // Whatever the peer wrote, a hangup ends the connection and frees all memory.
             drop(peer.socket);
@@ -139,9 +144,9 @@ proptest! {
                 }
                 peer.link.shutdown.wait().await;
             }).await.unwrap();
-            let sealed = grant.seal().await;
-            assert!(sealed.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
-            drop(sealed);
+            let sealed_buffer = grant.seal().await;
+            assert!(sealed_buffer.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
+            drop(sealed_buffer);
             assert_eq!(pool.free_bytes(), pool.capacity_bytes());
         });
     }
@@ -151,13 +156,13 @@ async fn error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -> Connectio
     let pool = Pool::create("test", 4096).unwrap();
     let peer = MaliciousPeer::new(&pool);
     tamper(&peer);
-    peer.wake();
+    peer.wake_link();
     tokio::time::timeout(Duration::from_secs(5), peer.connection.closed())
         .await
         .unwrap();
     let error = peer.connection.error().unwrap();
     peer.control.store(ControlWord::Closed, STOPPED);
-    peer.wake();
+    peer.wake_link();
     tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
         .await
         .unwrap();
@@ -242,7 +247,7 @@ async fn source_beyond_pool_is_rejected() {
         peer.control.write_ring(0, &descriptor.encode());
         peer.control
             .store(ControlWord::Produced, descriptor.ring_bytes());
-        peer.wake();
+        peer.wake_link();
         let received = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv())
             .await
             .unwrap();
@@ -273,7 +278,7 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
     assert_eq!(pool.free_bytes(), 0);
     assert_eq!(peer.link.own_control.load(ControlWord::Closed), STOPPED);
     peer.control.store(ControlWord::Closed, STOPPED);
-    peer.wake();
+    peer.wake_link();
     tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
         .await
         .unwrap();
@@ -321,18 +326,18 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
     peer.control.store(ControlWord::Completed, 1);
     peer.control
         .store(ControlWord::Produced, descriptor.ring_bytes());
-    peer.wake();
+    peer.wake_link();
     assert!(read_completion.await.is_ok());
     peer.control.store(ControlWord::ReadsDone, 1);
     peer.control
         .store(ControlWord::Produced, 2 * descriptor.ring_bytes());
-    peer.wake();
+    peer.wake_link();
     while peer.link.own_control.load(ControlWord::Completed) < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     peer.control.store(ControlWord::Completed, 0);
     peer.control.store(ControlWord::ReadsDone, 0);
-    peer.wake();
+    peer.wake_link();
     // On a single thread, a busy-looping reactor would keep the timer from firing.
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(peer.connection.is_connected());

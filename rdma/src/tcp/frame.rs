@@ -145,7 +145,7 @@ mod tests {
         ]);
     }
 
-    fn frames() -> impl Strategy<Value = Frame> {
+    fn arbitrary_frame() -> impl Strategy<Value = Frame> {
         let (any_u64, any_u32) = (any::<u64>, any::<u32>);
         prop_oneof![
             (
@@ -181,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_round_trip(frame in frames()) {
+        fn frames_round_trip(frame in arbitrary_frame()) {
             prop_assert_eq!(Frame::decode(&frame.encode()), Some(frame));
         }
 

@@ -11,8 +11,8 @@
 //! by the operation timeout or the kernel's keep-alive.
 //!
 //! If both ends agreed to encrypt, the frames are wrapped in encrypted records
-//! ([`crate::wire::stream`]). This costs a copy at each end, and a record's contents are used only
-//! after the record is authenticated.
+//! ([`crate::wire::stream`]). Encryption costs a copy at each end. A record's contents are used
+//! only after the record is authenticated.
 //!
 //! Invariant: after a rejected frame, no further bytes are parsed as frames. The parser therefore
 //! never mistakes payload for a frame header.
@@ -44,7 +44,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of unanswered probes that end the connection.
 const KEEP_ALIVE_PROBES: u32 = 3;
 /// The connection ends if sent data stays unacknowledged by the peer's kernel for this long.
-const USER_TIMEOUT: Duration = Duration::from_secs(10);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One end of a connection over TCP.
 pub(crate) struct TcpLink {
@@ -75,8 +75,8 @@ impl TcpLink {
         link
     }
 
-    /// Queues a chain's frames in posting order, and writes as much as the socket accepts
-    /// immediately.
+    /// Queues the frames for a chain of operations, in order, and writes as much as the socket
+    /// accepts immediately.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -168,7 +168,7 @@ pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, KEEP_ALIVE_INTERVAL.scaled())?;
     sockopt::set_tcp_keepintvl(stream, KEEP_ALIVE_INTERVAL.scaled())?;
     sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
-    let user_timeout_ms = u32::try_from(USER_TIMEOUT.scaled().as_millis()).unwrap_or(u32::MAX);
+    let user_timeout_ms = u32::try_from(TCP_USER_TIMEOUT.scaled().as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(stream, user_timeout_ms)?;
     Ok(())
 }

@@ -19,17 +19,19 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::timeout;
 
-/// Size of the read-ahead buffer: enough for a page with its header, and for most messages.
+/// Size of the read-ahead buffer: enough for a 4 KiB payload with its frame header, and for most
+/// messages.
 const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Bytes read between yields.
 const BYTES_PER_YIELD: usize = 2 << 20;
-/// Nominal cost of each frame, counted toward the next yield, so that a stream of small frames also
-/// yields.
+/// Each frame counts as this many extra bytes toward `BYTES_PER_YIELD`, so that the task also
+/// yields during a series of small frames.
 const FRAME_COST_BYTES: usize = 8 << 10;
 /// Maximum number of executed requests per acknowledgement.
 const REQUESTS_PER_ACK_MAX: u64 = 16;
-/// Maximum bytes read and discarded after a failure. Draining lets this end's last frame reach a
-/// peer that is still sending; closing with unread data would reset the connection.
+/// Maximum bytes read and discarded after a failure. Closing a socket with unread data resets the
+/// connection. Draining avoids the reset, so that this end's last frame reaches a peer that is
+/// still sending.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -88,9 +90,9 @@ struct Reader<'a> {
     read_buffer: Box<[u8]>,
     buffered_start: usize,
     buffered_end: usize,
-    /// Sequence number of the peer's last request that was executed. The next field holds that of
-    /// the last request that was acknowledged.
+    /// Sequence number of the peer's last request that was executed.
     last_executed_sequence: u64,
+    /// Sequence number of the peer's last request that was acknowledged.
     last_acknowledged_sequence: u64,
     bytes_since_yield: usize,
 }
@@ -154,7 +156,7 @@ impl<'a> Reader<'a> {
                 self.link.flush();
             }
             Frame::Ack { sequence } => {
-                self.link.outbox.wait_for_write();
+                self.link.outbox.wait_for_concurrent_write();
                 self.link
                     .queue_pair
                     .send_queue
@@ -166,7 +168,7 @@ impl<'a> Reader<'a> {
                 let previous_sequence = sequence
                     .checked_sub(1)
                     .ok_or(StopReason::RejectedByPeer(OperationError::RemoteOperation))?;
-                self.link.outbox.wait_for_write();
+                self.link.outbox.wait_for_concurrent_write();
                 self.link
                     .queue_pair
                     .send_queue
@@ -252,7 +254,7 @@ impl<'a> Reader<'a> {
         sequence: u64,
         incoming_write: &mut IncomingWrite,
     ) -> Result<(), StopReason> {
-        let mut filled_bytes = self.take_buffered(incoming_write.bytes_mut());
+        let mut filled_bytes = self.copy_from_read_buffer(incoming_write.bytes_mut());
         while filled_bytes < incoming_write.bytes_mut().len() {
             if !incoming_write.is_permitted() {
                 return Err(StopReason::RejectRequest(
@@ -333,7 +335,7 @@ impl<'a> Reader<'a> {
     async fn receive_read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
         let protocol_violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
         let previous_sequence = sequence.checked_sub(1).ok_or_else(protocol_violation)?;
-        self.link.outbox.wait_for_write();
+        self.link.outbox.wait_for_concurrent_write();
         let send_queue = &self.link.queue_pair.send_queue;
         send_queue
             .complete_through(previous_sequence)
@@ -396,7 +398,7 @@ impl<'a> Reader<'a> {
     }
 
     async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), StopReason> {
-        let mut filled_bytes = self.take_buffered(buffer);
+        let mut filled_bytes = self.copy_from_read_buffer(buffer);
         while let Some(rest) = buffer
             .get_mut(filled_bytes..)
             .filter(|rest| !rest.is_empty())
@@ -416,7 +418,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn take_buffered(&mut self, buffer: &mut [u8]) -> usize {
+    fn copy_from_read_buffer(&mut self, buffer: &mut [u8]) -> usize {
         let buffered = self
             .read_buffer
             .get(self.buffered_start..self.buffered_end)
@@ -431,7 +433,8 @@ impl<'a> Reader<'a> {
         copied_bytes
     }
 
-    /// Waits until the stream is readable, this end fails, or the grant being written is revoked.
+    /// Waits until the stream is readable, this end fails, or the grant of `incoming_write` is
+    /// revoked.
     async fn wait_readable(
         &mut self,
         incoming_write: Option<(u64, &IncomingWrite)>,

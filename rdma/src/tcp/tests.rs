@@ -35,7 +35,12 @@ impl MaliciousPeer {
         let (local_stream, _) = listener.accept().await.unwrap();
         let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
         let link = TcpLink::start(queue_pair, local_stream, None);
-        let config = DomainConfig::new(Provider::Tcp, "liar", ClusterKey::generate(), 4096);
+        let config = DomainConfig::new(
+            Provider::Tcp,
+            "malicious-peer",
+            ClusterKey::generate(),
+            4096,
+        );
         let connection = Connection::new(OpenLink::new(
             Link::Tcp(link.clone()),
             Domain::open(config).unwrap(),
@@ -138,9 +143,9 @@ proptest! {
                 }
                 peer.link.shutdown.wait().await;
             }).await.unwrap();
-            let sealed = grant.seal().await;
-            assert!(sealed.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
-            drop(sealed);
+            let sealed_buffer = grant.seal().await;
+            assert!(sealed_buffer.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
+            drop(sealed_buffer);
             assert_eq!(pool.free_bytes(), pool.capacity_bytes());
         });
     }
@@ -183,11 +188,11 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
         bytes: u32::MAX,
     }])
     .await;
-    let too_long_frame = Frame::Reject {
+    let too_long_rejection = Frame::Reject {
         sequence: 1,
         code: OperationError::MessageTooLong.code(),
     };
-    assert_eq!(peer.receive().await, too_long_frame);
+    assert_eq!(peer.receive().await, too_long_rejection);
     let mut peer = MaliciousPeer::new(&pool).await;
     peer.send(&[Frame::Ack { sequence: 1 }]).await;
     assert_eq!(peer.receive().await, Frame::Bye);
@@ -219,9 +224,9 @@ async fn seal_aborts_slow_write() {
     .await;
     peer.stream.write_all(&[7; 2048]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(30)).await;
-    let sealed = timeout(TIMEOUT, grant.seal()).await.unwrap();
+    let sealed_buffer = timeout(TIMEOUT, grant.seal()).await.unwrap();
     assert_eq!(
-        (&sealed[..2048], &sealed[2048..]),
+        (&sealed_buffer[..2048], &sealed_buffer[2048..]),
         (&[7; 2048][..], &[0; 2048][..])
     );
     peer.stream.write_all(&[7; 2048]).await.unwrap();
@@ -234,7 +239,7 @@ async fn seal_aborts_slow_write() {
         peer.connection.recv().await.is_err(),
         "an aborted WRITE must not deliver its immediate data"
     );
-    assert_eq!(&sealed[2048..], &[0; 2048]);
+    assert_eq!(&sealed_buffer[2048..], &[0; 2048]);
 }
 
 /// A grant that expires during a slow WRITE accepts no more bytes.
@@ -266,9 +271,9 @@ async fn expiry_aborts_slow_write() {
             code: OperationError::RemoteAccess.code()
         }
     );
-    let sealed = grant.seal().await;
+    let sealed_buffer = grant.seal().await;
     assert_eq!(
-        (&sealed[..100], &sealed[100..]),
+        (&sealed_buffer[..100], &sealed_buffer[100..]),
         (&[7; 100][..], &[0; 3996][..])
     );
 }

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 /// in practice this limits the responses to the peer's requests.
 const QUEUED_FRAMES_MAX: usize = 1024;
 /// Maximum number of slices per `writev(2)`.
-const SLICES_MAX: usize = 64;
+const IO_SLICES_MAX: usize = 64;
 /// Maximum number of bytes to encrypt for one socket write.
 const ENCRYPT_BYTES_PER_WRITE: usize = 128 << 10;
 /// Timeout for sending the last frame.
@@ -103,8 +103,8 @@ impl Outbox {
             state.has_overflowed = true;
             return;
         }
-        // Acknowledgements are cumulative, so a new one replaces an unsent one at the end of the
-        // queue.
+        // Acknowledgements are cumulative, so a new `Ack` replaces an unsent `Ack` at the end of
+        // the queue.
         let is_last_frame_unsent = state.frames.len() > 1 || state.first_frame_written_bytes == 0;
         if let Frame::Ack { .. } = frame
             && is_last_frame_unsent
@@ -121,7 +121,7 @@ impl Outbox {
         });
     }
 
-    /// Drops all frames of which nothing has been sent yet, and queues `final_frame`.
+    /// Drops all unsent frames, except a partly sent one, and queues `final_frame`.
     pub(super) fn finish(&self, final_frame: Frame) {
         let mut state = self.state.lock();
         if state.is_finished {
@@ -140,7 +140,7 @@ impl Outbox {
     /// Waits until any socket write on another thread has finished and released the buffers that it
     /// sent. This is needed because the peer's response can arrive before that thread's `writev(2)`
     /// returns.
-    pub(super) fn wait_for_write(&self) {
+    pub(super) fn wait_for_concurrent_write(&self) {
         drop(self.state.lock());
     }
 
@@ -190,7 +190,7 @@ impl State {
             return self.write_encrypted(stream);
         }
         while !self.frames.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+            let mut slices = [IoSlice::new(&[]); IO_SLICES_MAX];
             let parts = self
                 .frames
                 .iter()
@@ -283,8 +283,8 @@ impl State {
 /// last frame.
 pub(super) async fn run(link: &TcpLink) {
     let outbox = &link.outbox;
-    // Loop until the last frame is queued. A loop on the error state could exit too early and miss
-    // that frame, because the error state is set just before the frame is queued.
+    // Loop until the last frame is queued. Do not test the error state instead: it is set just
+    // before the last frame is queued, so the loop could exit without sending that frame.
     while !outbox.is_finished() {
         outbox.writer_wakeup.notified().await;
         while !outbox.is_finished() && !outbox.resume(&link.stream) {
@@ -295,13 +295,13 @@ pub(super) async fn run(link: &TcpLink) {
         }
     }
     // If this times out, the peer is not reading; the remaining output is then discarded.
-    let _ = timeout(LINGER_TIMEOUT.scaled(), drain(link)).await;
+    let _ = timeout(LINGER_TIMEOUT.scaled(), send_remaining_frames(link)).await;
     outbox.state.lock().abort();
     // Fails only if the stream is already broken.
     let _ = rustix::net::shutdown(&link.stream, rustix::net::Shutdown::Write);
 }
 
-async fn drain(link: &TcpLink) {
+async fn send_remaining_frames(link: &TcpLink) {
     while link.outbox.state.lock().write(&link.stream) == WriteProgress::Blocked {
         if link.stream.writable().await.is_err() {
             return;

@@ -1,4 +1,4 @@
-//! The state behind a work request that binds a memory window. The window and region must live
+//! The resources used by a work request that binds a memory window. The window and region must live
 //! until the device has executed or flushed the request.
 
 use super::ffi::{MemoryWindow, Region};

@@ -31,7 +31,8 @@ use tokio::io::unix::AsyncFd;
 
 /// Default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
 const ACK_TIMEOUT_EXPONENT: u8 = 16;
-/// Upper bound for the scaled timeout on slow machines: 4.096 µs × 2^20, or 4.3 s per attempt.
+/// Maximum ACK timeout after the process's timeout scale is applied: 4.096 µs × 2^20, or 4.3 s per
+/// attempt.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
 pub(super) const RETRIES: u8 = 6;
@@ -43,7 +44,7 @@ pub(super) const RNR_RETRIES: u8 = 6;
 const OPTION_LEVEL_ID: c_int = 0;
 const OPTION_TOS: c_int = 0;
 const OPTION_ACK_TIMEOUT: c_int = 3;
-/// Timeout for each of address resolution and route resolution.
+/// Timeout for address resolution, and separately for route resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct EventChannel(NonNull<rdma_event_channel>);
@@ -90,7 +91,8 @@ impl Drop for EventChannel {
 pub(super) enum Event {
     AddressResolved,
     RouteResolved,
-    /// A connection request. Its id stays on the listener's channel until it is migrated.
+    /// A connection request. Its CM id uses the listener's event channel until
+    /// `CmEndpoint::from_request` migrates the id.
     Request(CmId, Option<Greeting>),
     /// The connection is established. On the initiator, the event carries the peer's greeting.
     Established(Option<Greeting>),
@@ -270,19 +272,19 @@ impl CmEndpoint {
         }
     }
 
-    /// Starts connecting the id's queue pair, allowing `max_reads` outstanding READs in each
+    /// Starts connecting the id's queue pair, allowing `max_outstanding_reads` outstanding READs in each
     /// direction. An `Established` or `Rejected` event follows.
-    pub(super) fn connect(&self, greeting: Greeting, max_reads: u8) -> io::Result<()> {
+    pub(super) fn connect(&self, greeting: Greeting, max_outstanding_reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
-        let mut parameters = connection_parameters(&greeting, max_reads);
+        let mut parameters = connection_parameters(&greeting, max_outstanding_reads);
         // SAFETY: a live id with a route and a queue pair; the private data is copied.
         check(unsafe { rdma_connect(self.id.as_ptr(), &raw mut parameters) })
     }
 
     /// Accepts the connection on the id's queue pair. An `Established` event follows.
-    pub(super) fn accept(&self, greeting: Greeting, max_reads: u8) -> io::Result<()> {
+    pub(super) fn accept(&self, greeting: Greeting, max_outstanding_reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
-        let mut parameters = connection_parameters(&greeting, max_reads);
+        let mut parameters = connection_parameters(&greeting, max_outstanding_reads);
         // SAFETY: a live id with a request and a queue pair; the private data is copied.
         check(unsafe { rdma_accept(self.id.as_ptr(), &raw mut parameters) })
     }
@@ -362,7 +364,7 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
         let data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
         Greeting::decode(std::slice::from_raw_parts(data.as_ptr(), length))
     };
-    let rejected_event = |default_kind: io::ErrorKind| match event.status {
+    let to_rejected_event = |default_kind: io::ErrorKind| match event.status {
         status if status < 0 => Event::Rejected(io::Error::from_raw_os_error(-status)),
         _ => Event::Rejected(default_kind.into()),
     };
@@ -374,24 +376,29 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
             None => Event::Other,
         },
         event_type::RDMA_CM_EVENT_ESTABLISHED => Event::Established(decode_greeting()),
-        event_type::RDMA_CM_EVENT_REJECTED => rejected_event(io::ErrorKind::ConnectionRefused),
+        event_type::RDMA_CM_EVENT_REJECTED => to_rejected_event(io::ErrorKind::ConnectionRefused),
         event_type::RDMA_CM_EVENT_ADDR_ERROR
         | event_type::RDMA_CM_EVENT_ROUTE_ERROR
         | event_type::RDMA_CM_EVENT_UNREACHABLE
-        | event_type::RDMA_CM_EVENT_CONNECT_ERROR => rejected_event(io::ErrorKind::HostUnreachable),
+        | event_type::RDMA_CM_EVENT_CONNECT_ERROR => {
+            to_rejected_event(io::ErrorKind::HostUnreachable)
+        }
         event_type::RDMA_CM_EVENT_DISCONNECTED => Event::Disconnected,
         event_type::RDMA_CM_EVENT_DEVICE_REMOVAL => Event::DeviceRemoved,
         _ => Event::Other,
     }
 }
 
-fn connection_parameters(greeting: &[u8; GREETING_BYTES], max_reads: u8) -> rdma_conn_param {
+fn connection_parameters(
+    greeting: &[u8; GREETING_BYTES],
+    max_outstanding_reads: u8,
+) -> rdma_conn_param {
     // SAFETY: a plain structure of numbers and a pointer; zero is a valid value of each.
     let mut parameters = unsafe { zeroed::<rdma_conn_param>() };
     parameters.private_data = greeting.as_ptr().cast();
     parameters.private_data_len = GREETING_BYTES as u8;
-    parameters.initiator_depth = max_reads;
-    parameters.responder_resources = max_reads;
+    parameters.initiator_depth = max_outstanding_reads;
+    parameters.responder_resources = max_outstanding_reads;
     parameters.retry_count = RETRIES;
     parameters.rnr_retry_count = RNR_RETRIES;
     parameters

@@ -22,9 +22,9 @@ use std::time::{Duration, Instant};
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinHandle;
 
-/// Entries per completion queue. Another queue is created once connections have reserved all
-/// entries.
-const CQ_ENTRIES: u32 = 8192;
+/// Entries per completion queue. Once connections have reserved all of a queue's entries, another
+/// queue is created.
+const CQ_ENTRIES_MAX: u32 = 8192;
 /// Maximum number of completions fetched per poll.
 const POLL_BATCH_SIZE: usize = 32;
 
@@ -34,8 +34,8 @@ pub(super) trait CompletionHandler: Send + Sync {
     fn complete(&self, completion: &ibv_wc);
 }
 
-/// A device's connections, keyed by the connection number in the upper 32 bits of their work
-/// request ids.
+/// A device's connections, keyed by connection number. The upper 32 bits of each work request id
+/// hold that number.
 #[derive(Default)]
 pub(super) struct LinkTable {
     links_by_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
@@ -72,7 +72,7 @@ pub(super) struct Poller {
     completion_vector: u32,
     entries_per_queue: u32,
     links: Arc<LinkTable>,
-    busy_poll: Duration,
+    busy_poll_duration: Duration,
     queues: Mutex<Vec<Arc<SharedQueue>>>,
     task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
@@ -111,7 +111,7 @@ impl Poller {
         busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
-        let entries_per_queue = CQ_ENTRIES.min(max_cq_entries);
+        let entries_per_queue = CQ_ENTRIES_MAX.min(max_cq_entries);
         let (queues, task) = (Mutex::default(), Mutex::default());
         let context = **device;
         Ok(Arc::new(Self {
@@ -120,7 +120,7 @@ impl Poller {
             completion_vector,
             entries_per_queue,
             links,
-            busy_poll: busy_poll_duration,
+            busy_poll_duration,
             queues,
             task,
             channel,
@@ -200,7 +200,7 @@ impl Poller {
         let mut last_completion_at = Instant::now();
         loop {
             match queue.poll_once() {
-                0 if last_completion_at.elapsed() >= self.busy_poll => return,
+                0 if last_completion_at.elapsed() >= self.busy_poll_duration => return,
                 0 => {}
                 _ => last_completion_at = Instant::now(),
             }

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Id of the process that first used RDMA connection management, or 0. A forked child inherits the
-/// open devices. Its RDMA calls must be rejected, because they would affect the parent.
+/// open devices. The child's RDMA calls must be rejected, because they would affect the parent.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
-const FORKED_MESSAGE: &str = "the RDMA devices were opened before a fork, so this child process cannot use them: start processes with spawn or forkserver";
+const USED_AFTER_FORK_MESSAGE: &str = "the RDMA devices were opened before a fork, so this child process cannot use them: start processes with spawn or forkserver";
 
 /// Claims connection management for this process. Fails if a parent process claimed it before
 /// forking.
@@ -34,7 +34,7 @@ pub(super) fn check_not_forked() -> Result<(), &'static str> {
     if owner_pid == 0 || owner_pid == std::process::id() {
         Ok(())
     } else {
-        Err(FORKED_MESSAGE)
+        Err(USED_AFTER_FORK_MESSAGE)
     }
 }
 

@@ -2,8 +2,8 @@
 //! protection domain, one registration of its buffer pool, and memory for messages.
 //!
 //! The listen or connect address selects the device. If the host has a single device, the pool is
-//! registered when the `Domain` is opened; otherwise on each device's first use. Memory keys are
-//! specific to a device.
+//! registered when the `Domain` is opened. Otherwise it is registered with each device when that
+//! device is first used. Memory keys are specific to a device.
 //!
 //! Invariant: the pool's registration alone gives peers no access; only grants do (`link::window`).
 
@@ -21,13 +21,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of message slots for receives on each connection. The slots for sends follow them in
-/// memory.
+/// Number of receive buffers (slots) per connection. The send slots follow them in memory.
 pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
 const MESSAGE_BYTES_PER_CONNECTION: usize =
     ((RECEIVE_SLOTS + SEND_SLOTS) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
-/// Number of connections per registration of message memory.
+/// Number of connections whose message slots share one memory registration.
 const CONNECTIONS_PER_CHUNK: usize = 8;
 /// Maximum number of outstanding READs per connection and direction.
 const OUTSTANDING_READS_MAX: i32 = 16;
@@ -48,7 +47,7 @@ pub(crate) fn available() -> Result<(), Unavailable> {
 /// The mechanism that limits a peer's access to the granted range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GrantMethod {
-    /// A window on the pool's registration. The device enforces the window's bounds.
+    /// A memory window on the pool's registration. The device enforces the window's bounds.
     Window,
     /// A window on a registration of exactly the granted range. Needed for Soft-RoCE, which checks
     /// a window's key, rights and queue pair, but checks bounds only against the underlying
@@ -62,7 +61,7 @@ pub(super) enum GrantMethod {
 /// The devices that a domain has opened.
 pub(crate) struct Devices {
     pool: Pool,
-    busy_poll: Duration,
+    busy_poll_duration: Duration,
     open_devices: Mutex<Vec<Arc<Device>>>,
 }
 
@@ -72,7 +71,7 @@ impl Devices {
     pub(crate) fn open(pool: &Pool, busy_poll_duration: Duration) -> io::Result<Arc<Self>> {
         let devices = Arc::new(Self {
             pool: pool.clone(),
-            busy_poll: busy_poll_duration,
+            busy_poll_duration,
             open_devices: Mutex::default(),
         });
         if let [device] = &OpenDevice::open_all()?[..] {
@@ -94,7 +93,7 @@ impl Devices {
             .into_iter()
             .find(|candidate| **candidate == context);
         let context = matching_device.ok_or(io::ErrorKind::NotConnected)?;
-        let device = Device::open(context, self.pool.clone(), self.busy_poll)?;
+        let device = Device::open(context, self.pool.clone(), self.busy_poll_duration)?;
         open_devices.push(device.clone());
         Ok(device)
     }
@@ -122,7 +121,7 @@ pub(super) fn numa_node(device_name: &str) -> Option<usize> {
 /// Support is tested by allocating a window, because the capability flag is unreliable. Broadcom's
 /// kernel driver sets the flag (`bnxt_re_query_device`), but its library does not implement windows
 /// (rdma-core, `providers/bnxt_re/main.c`).
-fn probe_memory_windows(
+fn try_register_for_windows(
     domain: &Arc<ProtectionDomain>,
     register: impl Fn(Access) -> io::Result<Region>,
 ) -> Option<Region> {
@@ -145,12 +144,12 @@ pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool =
 /// on, so that it is dropped first.
 pub(super) struct Device {
     context: OpenDevice,
-    /// Completion pollers, up to `pollers_max`. One is added only when all existing pollers serve
-    /// connections.
+    /// Completion pollers, up to `pollers_max`. A poller is added only if no existing poller is
+    /// idle.
     pollers: Mutex<Vec<Arc<Poller>>>,
     pollers_max: usize,
     cq_entries_max: u32,
-    busy_poll: Duration,
+    busy_poll_duration: Duration,
     /// The device's NUMA node, or `None` if the host has only one.
     numa_node: Option<usize>,
     pub(super) region: Region,
@@ -179,7 +178,7 @@ impl Device {
             .exists();
         let window_flags = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
             | ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
-        let has_windows = attributes.device_cap_flags & window_flags.0 != 0;
+        let reports_window_support = attributes.device_cap_flags & window_flags.0 != 0;
         let domain = Arc::new(ProtectionDomain::allocate(&context)?);
         let register = |access| {
             let (memory, bytes) = (pool.mapping().base().as_ptr(), pool.capacity_bytes());
@@ -191,8 +190,8 @@ impl Device {
         #[cfg(test)]
         let is_hardware =
             is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
-        let window_region = if has_windows {
-            probe_memory_windows(&domain, register)
+        let window_region = if reports_window_support {
+            try_register_for_windows(&domain, register)
         } else {
             None
         };
@@ -215,7 +214,7 @@ impl Device {
             pollers: Mutex::default(),
             pollers_max,
             cq_entries_max: attributes.max_cqe.max(1) as u32,
-            busy_poll: busy_poll_duration,
+            busy_poll_duration,
             region,
             message_pool: Mutex::default(),
             domain,
@@ -252,7 +251,7 @@ impl Device {
                     completion_vector,
                     self.cq_entries_max,
                     links,
-                    self.busy_poll,
+                    self.busy_poll_duration,
                 )?;
                 pollers.push(poller.clone());
                 poller

@@ -24,11 +24,11 @@ fn resolve_register_fn() -> Option<RegisterFn> {
     })
 }
 
-/// Registers `length` bytes of `memory`, starting at `start_offset`. Peers see them at
+/// Registers `length` bytes of `dma_buf`, starting at `start_offset`. Peers see them at
 /// `remote_address`.
 pub(super) fn register(
     domain: &Arc<ProtectionDomain>,
-    memory: &DmaBuf,
+    dma_buf: &DmaBuf,
     start_offset: usize,
     length: usize,
     remote_address: u64,
@@ -39,7 +39,10 @@ pub(super) fn register(
             "DMA-BUF registration needs rdma-core 34 or later; the installed libibverbs is older",
         )
     })?;
-    let (offset, fd) = (memory.offset + start_offset as u64, memory.file.as_raw_fd());
+    let (offset, fd) = (
+        dma_buf.offset + start_offset as u64,
+        dma_buf.file.as_raw_fd(),
+    );
     // SAFETY: the domain and descriptor are live. The kernel checks the range, and keeps the memory
     // alive for as long as the region exists.
     unsafe {

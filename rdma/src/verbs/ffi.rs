@@ -1,7 +1,7 @@
 //! RAII wrappers for libibverbs objects. Each frees its object on drop, and keeps the objects it
 //! depends on alive.
 //!
-//! The module has no policy: it only turns return codes into `io::Error`, and pointers into `Send`
+//! The wrappers are thin: they only turn return codes into `io::Error`, and pointers into `Send`
 //! types.
 //!
 //! Invariant: an object outlives everything that was created from it, through `Arc` or field order.
@@ -85,7 +85,7 @@ impl Drop for ProtectionDomain {
     fn drop(&mut self) {
         // SAFETY: we allocated the protection domain. No object created from it remains, because
         // each holds it by `Arc`.
-        log_failure(
+        log_if_failed(
             "deallocate a protection domain",
             check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }),
         );
@@ -103,7 +103,7 @@ fn count_firmware_command() {
     FIRMWARE_COMMAND_COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
 }
 
-fn log_failure(action: &str, result: io::Result<()>) {
+fn log_if_failed(action: &str, result: io::Result<()>) {
     if let Err(error) = result {
         tracing::error!(%error, "failed to {action}");
     }
@@ -179,8 +179,8 @@ impl Region {
     /// order. Falls back to strict ordering on older kernels.
     ///
     /// Relaxed ordering is safe because pool memory is read only after a completion. The completion
-    /// cannot overtake the data: the attribute applies to each PCIe write separately, and the
-    /// completion is written without it.
+    /// cannot overtake the data: relaxed ordering is an attribute of each PCIe write, and the
+    /// device writes the completion without that attribute.
     ///
     /// # Safety
     /// As for [`Region::register`].
@@ -277,7 +277,7 @@ impl Drop for Region {
         count_firmware_command();
         // SAFETY: we registered the region. Its windows are already dropped, because types that
         // hold both declare the window first.
-        log_failure(
+        log_if_failed(
             "deregister memory",
             check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }),
         );
@@ -292,7 +292,8 @@ pub(super) struct MemoryWindow {
 
 // SAFETY: libibverbs is thread-safe.
 unsafe impl Send for MemoryWindow {}
-// SAFETY: as above; only the binding thread writes the key, before it is shared.
+// SAFETY: as above; only the thread that binds the window writes the key, and it does so before the
+// window is shared.
 unsafe impl Sync for MemoryWindow {}
 
 impl MemoryWindow {
@@ -317,8 +318,8 @@ impl MemoryWindow {
         unsafe { (*self.window.as_ptr()).rkey }
     }
 
-    /// Records the key of the last bind. libibverbs leaves this to the application, and identifies
-    /// the window by that key in the next bind.
+    /// Records the key of the last bind. The application must do this, because libibverbs
+    /// identifies the window by that key in the next bind.
     pub(super) fn set_key(&self, key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
         unsafe { (*self.window.as_ptr()).rkey = key }
@@ -330,7 +331,7 @@ impl Drop for MemoryWindow {
         count_firmware_command();
         // SAFETY: we allocated the window. Once this call returns, no access through the window is
         // in progress or can succeed.
-        log_failure(
+        log_if_failed(
             "deallocate a memory window",
             check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }),
         );
@@ -388,7 +389,7 @@ impl Drop for CompletionChannel {
     fn drop(&mut self) {
         // SAFETY: we created the channel. None of its queues remains, because each holds it by
         // `Arc`.
-        log_failure(
+        log_if_failed(
             "destroy a completion channel",
             check(unsafe { ibv_destroy_comp_channel(self.channel.as_ptr()) }),
         );
@@ -458,7 +459,7 @@ impl Drop for CompletionQueue {
     fn drop(&mut self) {
         // SAFETY: we created the queue. None of its queue pairs remains, because each holds it by
         // `Arc`. Every event was acknowledged when it was taken.
-        log_failure(
+        log_if_failed(
             "destroy a completion queue",
             check(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }),
         );

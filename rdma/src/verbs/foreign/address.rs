@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 const HOP_LIMIT: u8 = 64;
 /// Length of a GID's subnet prefix.
-const PREFIX_BYTES: usize = 8;
+const SUBNET_PREFIX_BYTES: usize = 8;
 
 /// A DC target and its address handle.
 pub(super) struct Destination {
@@ -56,7 +56,7 @@ impl AddressHandle {
 
 impl Drop for AddressHandle {
     fn drop(&mut self) {
-        // SAFETY: we created it, and posted requests have their own copy of the address.
+        // SAFETY: we created the handle, and posted requests have their own copy of the address.
         let code = unsafe { ibv_destroy_ah(self.handle.as_ptr()) };
         if code != 0 {
             tracing::error!(code, "failed to destroy an RDMA address handle");
@@ -84,8 +84,9 @@ pub(super) fn address_attributes(
     if !port.is_ethernet {
         attributes.dlid = target.lid;
     }
-    let is_same_subnet = |other: &[u8; 16]| {
-        !port.is_ethernet && other[..PREFIX_BYTES] == local_gid.bytes[..PREFIX_BYTES]
+    let is_same_subnet = |other_gid: &[u8; 16]| {
+        !port.is_ethernet
+            && other_gid[..SUBNET_PREFIX_BYTES] == local_gid.bytes[..SUBNET_PREFIX_BYTES]
     };
     if let Some(target_gid) = target_gid.filter(|target_gid| !is_same_subnet(target_gid)) {
         attributes.is_global = 1;
@@ -108,7 +109,7 @@ mod tests {
         let local_gid = Gid {
             index: 3,
             bytes: parse_gid("fe80::1"),
-            is_version_2: true,
+            is_roce_v2: true,
         };
         let make_target = |gid: Option<&str>, lid| DynamicTarget {
             number: 7,

@@ -26,7 +26,7 @@ use std::io;
 use std::mem::zeroed;
 
 /// Maximum number of outstanding READs, if the device supports that many.
-const READS_MAX: i32 = 16;
+const OUTSTANDING_READS_MAX: i32 = 16;
 
 struct QueuePairState {
     raw: RawQueuePair,
@@ -50,7 +50,7 @@ enum Phase {
 }
 
 pub(super) struct InitiatorQueuePair {
-    handle: RwLock<QueuePairState>,
+    qp_state: RwLock<QueuePairState>,
     number: u32,
     max_outstanding_reads: u8,
 }
@@ -88,9 +88,9 @@ impl InitiatorQueuePair {
             phase: Phase::Reset,
         });
         Ok(Self {
-            handle: qp_state,
+            qp_state,
             number: qp_number,
-            max_outstanding_reads: device_max_reads.clamp(1, READS_MAX) as u8,
+            max_outstanding_reads: device_max_reads.clamp(1, OUTSTANDING_READS_MAX) as u8,
         })
     }
 
@@ -100,7 +100,7 @@ impl InitiatorQueuePair {
 
     /// Prepares the queue pair for a transfer.
     pub(super) fn activate(&self, port: &Port) -> io::Result<()> {
-        let mut qp_state = self.handle.write();
+        let mut qp_state = self.qp_state.write();
         match qp_state.phase {
             Phase::Reset => self.transition_to_rts(&qp_state, port)?,
             Phase::Idle => {}
@@ -134,8 +134,8 @@ impl InitiatorQueuePair {
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.sl = port.qos.1;
         let attribute_mask = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
-        // Older kernels reject a service level in this transition, so retry without it. They use
-        // the service level in each request's address handle.
+        // Older kernels reject a service level in this transition, so retry without it. Those
+        // kernels use the service level in each request's address handle.
         modify(&mut attributes, attribute_mask | mask::IBV_QP_AV)
             .or_else(|_| modify(&mut attributes, attribute_mask))?;
         attributes.qp_state = state::IBV_QPS_RTS;
@@ -154,7 +154,7 @@ impl InitiatorQueuePair {
 
     /// Posts one READ or WRITE. The caller must keep the request's memory alive until it completes.
     pub(super) fn post(&self, request: &WorkRequest, destination: &Destination) -> io::Result<()> {
-        let qp_state = self.handle.read();
+        let qp_state = self.qp_state.read();
         if qp_state.phase != Phase::InUse {
             return Err(io::ErrorKind::NotConnected.into());
         }
@@ -197,7 +197,7 @@ impl InitiatorQueuePair {
 
     /// Ends a transfer that has no outstanding requests.
     pub(super) fn set_idle(&self) {
-        let mut qp_state = self.handle.write();
+        let mut qp_state = self.qp_state.write();
         if qp_state.phase == Phase::InUse {
             qp_state.phase = Phase::Idle;
         }
@@ -207,7 +207,7 @@ impl InitiatorQueuePair {
     /// more data for the transfer.
     pub(super) fn reset(&self) -> bool {
         {
-            let qp_state = self.handle.read();
+            let qp_state = self.qp_state.read();
             if qp_state.phase == Phase::InUse {
                 // SAFETY: a live queue pair.
                 // Enter the error state first, so that a concurrent post finishes sooner.
@@ -216,7 +216,7 @@ impl InitiatorQueuePair {
         }
         // Hold the write lock throughout, so that a concurrent caller cannot return before the
         // queue pair is reset.
-        let mut qp_state = self.handle.write();
+        let mut qp_state = self.qp_state.write();
         if qp_state.phase != Phase::InUse {
             return true;
         }
@@ -236,16 +236,16 @@ impl InitiatorQueuePair {
             qp_state.phase = Phase::Reset;
             return true;
         }
-        destroy(&mut qp_state)
+        destroy_queue_pair(&mut qp_state)
     }
 
     /// Returns whether the queue pair can be leased again.
     pub(super) fn is_usable(&self) -> bool {
-        self.handle.read().phase != Phase::Destroyed
+        self.qp_state.read().phase != Phase::Destroyed
     }
 }
 
-fn destroy(qp_state: &mut QueuePairState) -> bool {
+fn destroy_queue_pair(qp_state: &mut QueuePairState) -> bool {
     // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
     let result = check(unsafe { ibv_destroy_qp(qp_state.raw.pair.as_ptr()) });
     qp_state.phase = Phase::Destroyed;
@@ -258,9 +258,9 @@ fn destroy(qp_state: &mut QueuePairState) -> bool {
 
 impl Drop for InitiatorQueuePair {
     fn drop(&mut self) {
-        let qp_state = self.handle.get_mut();
+        let qp_state = self.qp_state.get_mut();
         if qp_state.phase != Phase::Destroyed {
-            destroy(qp_state);
+            destroy_queue_pair(qp_state);
         }
     }
 }

@@ -1,9 +1,9 @@
 //! A domain's pool of dynamically connected (DC) initiators. Initiators are created on demand, up
 //! to a limit.
 //!
-//! Each initiator is leased to one transfer at a time. An initiator switches to another DC target
-//! only after the previous target has acknowledged everything, so transfers that shared an
-//! initiator would block each other.
+//! Each initiator is leased to one transfer at a time. Sharing an initiator would make transfers
+//! block each other, because an initiator switches to another DC target only after the previous
+//! target has acknowledged all requests.
 //!
 //! Invariant: an initiator returns to the pool only after its transfer has stopped polling for
 //! completions, so no completion is attributed to the wrong transfer.
@@ -25,7 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// half of this number.
 const TRANSFERS_MAX: usize = 512;
 /// Maximum number of completions fetched per poll.
-const POLL_BATCH: usize = 8;
+const POLL_BATCH_SIZE: usize = 8;
 
 pub(super) struct InitiatorPool {
     free_initiators: Mutex<Vec<Arc<Initiator>>>,
@@ -86,7 +86,7 @@ impl InitiatorPool {
 impl Initiator {
     fn activate(&self, port: &Port) -> io::Result<()> {
         // SAFETY: plain structures of numbers, for the library to fill in.
-        let mut stale_completions: [ibv_wc; POLL_BATCH] = unsafe { zeroed() };
+        let mut stale_completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
         while self.queue.poll(&mut stale_completions) > 0 {}
         // Arm the queue only after draining it. Otherwise the previous transfer's completions would
         // trigger the one-shot event before anyone listens for it.

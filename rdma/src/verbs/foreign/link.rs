@@ -27,11 +27,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 /// The bit that is set in the work request id of a receive.
-const RECEIVE_FLAG: u64 = 1 << 63;
+const RECEIVE_ID_FLAG: u64 = 1 << 63;
 /// Maximum number of completions fetched per poll.
-const POLL_BATCH: usize = 8;
+const POLL_BATCH_SIZE: usize = 8;
 /// On a software device, requests larger than this are posted from a blocking thread.
-const BLOCKING_POST_BYTES: usize = 64 << 10;
+const BLOCKING_POST_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// The memory that an operation holds until it completes.
 pub(super) enum OperationMemory {
@@ -58,10 +58,10 @@ struct State {
     /// Outstanding operations by work request id.
     pending: HashMap<u64, (OperationMemory, Waiter)>,
     next_id: u64,
-    /// Number of posted receives. This number plus the length of `arrivals` is at most
+    /// Number of posted receives. This number plus the length of `received_immediates` is at most
     /// `RECEIVES_MAX`.
     posted_receives: u32,
-    arrivals: VecDeque<ReceivedImmediate>,
+    received_immediates: VecDeque<ReceivedImmediate>,
     is_connected: bool,
     error: Option<OperationError>,
 }
@@ -91,7 +91,7 @@ impl Link {
             pending: HashMap::new(),
             next_id: 0,
             posted_receives: 0,
-            arrivals: VecDeque::new(),
+            received_immediates: VecDeque::new(),
             is_connected: transport.is_connected(),
             error: None,
         };
@@ -230,9 +230,9 @@ impl Link {
             signalled: true,
             work: work_kind,
         };
-        if self.shared.is_software && request.bytes() > BLOCKING_POST_BYTES {
+        if self.shared.is_software && request.bytes() > BLOCKING_POST_THRESHOLD_BYTES {
             let is_write = matches!(request.work, WorkKind::Write { .. });
-            let mut close_on_cancel = WriteGuard(is_write.then_some(&**self));
+            let mut close_on_cancel = CloseOnCancelGuard(is_write.then_some(&**self));
             let link = self.clone();
             let post_result = tokio::task::spawn_blocking(move || link.post_now(request)).await;
             close_on_cancel.0 = None;
@@ -251,7 +251,7 @@ impl Link {
             return Err(OperationError::Flushed);
         }
         let id = state.next_id;
-        state.next_id = (id + 1) & !RECEIVE_FLAG;
+        state.next_id = (id + 1) & !RECEIVE_ID_FLAG;
         state.pending.insert(id, (memory, result_sender));
         Ok(id)
     }
@@ -270,11 +270,11 @@ impl Link {
         if state.error.is_some() {
             return Err(OperationError::Flushed);
         }
-        if state.posted_receives + state.arrivals.len() as u32 >= RECEIVES_MAX {
+        if state.posted_receives + state.received_immediates.len() as u32 >= RECEIVES_MAX {
             return Err(OperationError::ReceiverNotReady);
         }
         self.transport
-            .post_receive(RECEIVE_FLAG)
+            .post_receive(RECEIVE_ID_FLAG)
             .map_err(|_| OperationError::LocalProtection)?;
         state.posted_receives += 1;
         Ok(())
@@ -287,7 +287,7 @@ impl Link {
             notified.as_mut().enable();
             {
                 let mut state = self.state.lock();
-                if let Some(immediate) = state.arrivals.pop_front() {
+                if let Some(immediate) = state.received_immediates.pop_front() {
                     return Ok(immediate);
                 }
                 if let Some(error) = state.error {
@@ -306,20 +306,20 @@ impl Link {
         // Drain the queue after arming it, because completions that arrived earlier raise no event.
         loop {
             // SAFETY: plain structures of numbers, for the library to fill in.
-            let mut completions: [ibv_wc; POLL_BATCH] = unsafe { zeroed() };
+            let mut completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
             let count = self.transport.queue().poll(&mut completions);
             completions
                 .iter()
                 .take(count)
                 .for_each(|completion| self.complete(completion));
-            if count < POLL_BATCH {
+            if count < POLL_BATCH_SIZE {
                 return;
             }
         }
     }
 
     fn complete(&self, completion: &ibv_wc) {
-        let is_receive = completion.wr_id & RECEIVE_FLAG != 0;
+        let is_receive = completion.wr_id & RECEIVE_ID_FLAG != 0;
         if completion.status != status::IBV_WC_SUCCESS {
             return self.fail(
                 (!is_receive).then_some(completion.wr_id),
@@ -335,12 +335,12 @@ impl Link {
         };
         self.permits.add_permits(1);
         match (memory, result_sender) {
-            (OperationMemory::Buffer(buffer), Waiter::Buffer(waiter)) => {
-                drop(waiter.send(Ok(buffer)));
+            (OperationMemory::Buffer(buffer), Waiter::Buffer(sender)) => {
+                drop(sender.send(Ok(buffer)));
             }
-            (memory, Waiter::Unit(waiter)) => {
+            (memory, Waiter::Unit(sender)) => {
                 drop(memory);
-                let _ = waiter.send(Ok(()));
+                let _ = sender.send(Ok(()));
             }
             (OperationMemory::Frozen(_), Waiter::Buffer(_)) => {}
         }
@@ -355,7 +355,7 @@ impl Link {
         {
             let mut state = self.state.lock();
             state.posted_receives = state.posted_receives.saturating_sub(1);
-            state.arrivals.push_back(ReceivedImmediate {
+            state.received_immediates.push_back(ReceivedImmediate {
                 value,
                 bytes: completion.byte_len,
             });
@@ -392,9 +392,9 @@ impl Link {
 
 /// Closes the queue pair if the caller is cancelled while another thread is posting its WRITE.
 /// Otherwise that WRITE could reach the peer at any later time.
-struct WriteGuard<'a>(Option<&'a Link>);
+struct CloseOnCancelGuard<'a>(Option<&'a Link>);
 
-impl Drop for WriteGuard<'_> {
+impl Drop for CloseOnCancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(link) = self.0 {
             link.fail(None, OperationError::Flushed);

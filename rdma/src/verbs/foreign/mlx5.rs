@@ -18,10 +18,10 @@ use std::mem::{transmute, zeroed};
 use std::ptr::NonNull;
 use std::sync::OnceLock;
 
-const LIBRARY: &CStr = c"libmlx5.so.1";
+const LIBRARY_NAME: &CStr = c"libmlx5.so.1";
 /// `MLX5DV_QP_INIT_ATTR_MASK_QP_CREATE_FLAGS` and `MLX5DV_QP_INIT_ATTR_MASK_DC`.
-const HAS_FLAGS: u64 = 1;
-const HAS_DC: u64 = 1 << 1;
+const COMP_MASK_CREATE_FLAGS: u64 = 1;
+const COMP_MASK_DC: u64 = 1 << 1;
 /// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`. Without this flag, the data of a short READ arrives
 /// inside its completion entry. The library would then copy the data to the buffer's device-visible
 /// address, which is not a valid pointer in this process.
@@ -45,13 +45,13 @@ struct DcInitAttributes {
     access_key: u64,
 }
 
-type SetAddress = unsafe extern "C" fn(*mut Mlx5QueuePairEx, *mut ibv_ah, u32, u64);
+type SetAddressFn = unsafe extern "C" fn(*mut Mlx5QueuePairEx, *mut ibv_ah, u32, u64);
 
-/// The leading fields of `mlx5dv_qp_ex`, as far as this module uses them.
+/// The leading fields of `mlx5dv_qp_ex`, up to the last one that this module uses.
 #[repr(C)]
 pub(super) struct Mlx5QueuePairEx {
     comp_mask: u64,
-    set_address: Option<SetAddress>,
+    set_address: Option<SetAddressFn>,
 }
 
 impl Mlx5QueuePairEx {
@@ -75,19 +75,19 @@ impl Mlx5QueuePairEx {
     }
 }
 
-type IsSupported = unsafe extern "C" fn(*mut ibv_device) -> bool;
-type CreatePair = unsafe extern "C" fn(
+type IsSupportedFn = unsafe extern "C" fn(*mut ibv_device) -> bool;
+type CreateQueuePairFn = unsafe extern "C" fn(
     *mut ibv_context,
     *mut ibv_qp_init_attr_ex,
     *mut Mlx5InitAttributes,
 ) -> *mut ibv_qp;
-type ToMlx5QueuePairEx = unsafe extern "C" fn(*mut ibv_qp_ex) -> *mut Mlx5QueuePairEx;
+type ToMlx5QueuePairExFn = unsafe extern "C" fn(*mut ibv_qp_ex) -> *mut Mlx5QueuePairEx;
 
 /// The resolved libmlx5 functions.
 pub(super) struct Mlx5 {
-    is_supported: IsSupported,
-    create_pair: CreatePair,
-    to_mlx5_qp_ex: ToMlx5QueuePairEx,
+    is_supported: IsSupportedFn,
+    create_queue_pair: CreateQueuePairFn,
+    to_mlx5_qp_ex: ToMlx5QueuePairExFn,
 }
 
 /// The three handles of one queue pair. The holder must destroy the queue pair.
@@ -100,9 +100,9 @@ pub(super) struct RawQueuePair {
 /// Why libmlx5 cannot be used for a device.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum Mlx5Error {
-    #[error("failed to load {}", LIBRARY.to_string_lossy())]
+    #[error("failed to load {}", LIBRARY_NAME.to_string_lossy())]
     NoLibrary,
-    #[error("{} is too old: missing symbol {}", LIBRARY.to_string_lossy(), .0)]
+    #[error("{} is too old: missing symbol {}", LIBRARY_NAME.to_string_lossy(), .0)]
     MissingSymbol(String),
     #[error("{0} is not an mlx5 device")]
     NotMlx5Device(String),
@@ -128,7 +128,7 @@ impl Mlx5 {
 
     fn load() -> Result<Self, Mlx5Error> {
         // SAFETY: the name is NUL-terminated. The library is never unloaded.
-        let library = unsafe { libc::dlopen(LIBRARY.as_ptr(), libc::RTLD_NOW) };
+        let library = unsafe { libc::dlopen(LIBRARY_NAME.as_ptr(), libc::RTLD_NOW) };
         let library = NonNull::new(library).ok_or(Mlx5Error::NoLibrary)?;
         let resolve_symbol = |name: &CStr| {
             // SAFETY: the library is loaded, and the name is NUL-terminated.
@@ -141,9 +141,9 @@ impl Mlx5 {
         // SAFETY: functions of these types, as mlx5dv.h declares them.
         Ok(unsafe {
             Self {
-                is_supported: transmute::<NonNull<c_void>, IsSupported>(is_supported),
-                create_pair: transmute::<NonNull<c_void>, CreatePair>(create_qp),
-                to_mlx5_qp_ex: transmute::<NonNull<c_void>, ToMlx5QueuePairEx>(to_mlx5_qp_ex),
+                is_supported: transmute::<NonNull<c_void>, IsSupportedFn>(is_supported),
+                create_queue_pair: transmute::<NonNull<c_void>, CreateQueuePairFn>(create_qp),
+                to_mlx5_qp_ex: transmute::<NonNull<c_void>, ToMlx5QueuePairExFn>(to_mlx5_qp_ex),
             }
         })
     }
@@ -171,7 +171,7 @@ impl Mlx5 {
             (operations::IBV_QP_EX_WITH_RDMA_WRITE | operations::IBV_QP_EX_WITH_RDMA_READ).0,
         );
         let mut mlx5_attributes = Mlx5InitAttributes {
-            comp_mask: HAS_FLAGS | HAS_DC,
+            comp_mask: COMP_MASK_CREATE_FLAGS | COMP_MASK_DC,
             create_flags: DISABLE_SCATTER_TO_CQE,
             dc_attributes: DcInitAttributes {
                 kind: DC_TYPE_INITIATOR,
@@ -182,7 +182,7 @@ impl Mlx5 {
         // SAFETY: the context is open, and this library supports its device. The domain and the
         // queue are live and belong to that device.
         let qp = unsafe {
-            (self.create_pair)(
+            (self.create_queue_pair)(
                 context.0.as_ptr(),
                 &raw mut attributes,
                 &raw mut mlx5_attributes,

@@ -10,8 +10,8 @@
 //! through leased queue pairs ([`initiator_pool`]).
 //!
 //! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
-//! before the memory of its operations, its completion queue and its protection domain. Resources
-//! that the device fails to release are leaked rather than freed.
+//! first. Only then are its operations' memory, its completion queue and its protection domain
+//! released. Resources that the device fails to release are leaked rather than freed.
 
 mod address;
 mod initiator;
@@ -58,7 +58,7 @@ use transport::Transport;
 #[derive(Clone)]
 pub struct ForeignDomain(Arc<Shared>);
 
-/// Fields are in drop order: each resource precedes those it depends on.
+/// Fields are in drop order: each resource is declared before the resources that it depends on.
 pub(super) struct Shared {
     initiators: Arc<InitiatorPool>,
     context: OpenDevice,

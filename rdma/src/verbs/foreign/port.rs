@@ -17,7 +17,7 @@ use std::path::Path;
 /// Maximum number of GID table entries scanned per port.
 const GIDS_MAX: i32 = 256;
 /// `IBV_LINK_LAYER_ETHERNET`.
-const ETHERNET: u8 = 2;
+const LINK_LAYER_ETHERNET: u8 = 2;
 
 /// A port that queue pairs can use.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(super) struct Port {
 pub(super) struct Gid {
     pub(super) index: u8,
     pub(super) bytes: [u8; 16],
-    pub(super) is_version_2: bool,
+    pub(super) is_roce_v2: bool,
 }
 
 impl Port {
@@ -54,8 +54,8 @@ impl Port {
         Ok(None)
     }
 
-    /// Returns the port if it is active. `address` selects the preferred source GID; on Ethernet,
-    /// the address matches one of the port's GIDs.
+    /// Returns the port if it is active. `address` selects the preferred source GID. This has an
+    /// effect only on Ethernet, where GIDs contain IP addresses.
     pub(super) fn query_if_active(
         context: Context,
         port_number: u8,
@@ -70,7 +70,7 @@ impl Port {
             attributes.active_mtu.max(ibv_mtu::IBV_MTU_256),
         );
         let (is_ethernet, preferred_gid) = (
-            attributes.link_layer == ETHERNET,
+            attributes.link_layer == LINK_LAYER_ETHERNET,
             address.map(address_to_gid),
         );
         Ok(is_active.then_some(Self {
@@ -117,41 +117,41 @@ fn choose_gid(
         |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
     let find_in_same_family = |gid: &[u8; 16]| {
         let (family, prefer_roce_v2) = (
-            Family::from_gid(gid),
-            Family::from_gid(gid) != Family::LinkLocal,
+            AddressFamily::from_gid(gid),
+            AddressFamily::from_gid(gid) != AddressFamily::LinkLocal,
         );
         let exact_match = find_first(&|gid| {
-            Family::from_gid(&gid.bytes) == family && gid.is_version_2 == prefer_roce_v2
+            AddressFamily::from_gid(&gid.bytes) == family && gid.is_roce_v2 == prefer_roce_v2
         });
-        exact_match.or_else(|| find_first(&|gid| Family::from_gid(&gid.bytes) == family))
+        exact_match.or_else(|| find_first(&|gid| AddressFamily::from_gid(&gid.bytes) == family))
     };
     let default_gid = || {
         let preferred_gid = preferred_gid.and_then(|preferred_gid| {
-            let exact_match = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
+            let exact_match = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_roce_v2);
             exact_match.or_else(|| find_first(&|gid| gid.bytes == *preferred_gid))
         });
         preferred_gid.or_else(|| find_in_same_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
     };
-    let selected_gid = match peer_gid.map(Family::from_gid) {
+    let selected_gid = match peer_gid.map(AddressFamily::from_gid) {
         None => default_gid(),
         Some(family) => default_gid()
-            .filter(|gid| Family::from_gid(&gid.bytes) == family)
+            .filter(|gid| AddressFamily::from_gid(&gid.bytes) == family)
             .or_else(|| peer_gid.and_then(find_in_same_family)),
     };
     selected_gid
         .or_else(default_gid)
-        .or_else(|| find_first(&|gid| gid.is_version_2))
+        .or_else(|| find_first(&|gid| gid.is_roce_v2))
         .or_else(|| find_first(&|_| true))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Family {
+enum AddressFamily {
     Ipv4,
     LinkLocal,
     Global,
 }
 
-impl Family {
+impl AddressFamily {
     fn from_gid(gid: &[u8; 16]) -> Self {
         match gid {
             [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, ..] => Self::Ipv4,
@@ -208,7 +208,7 @@ fn gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gid> {
             gids.push(Gid {
                 index,
                 bytes,
-                is_version_2: !gid_type.contains("v1"),
+                is_roce_v2: !gid_type.contains("v1"),
             });
         }
     }
@@ -223,7 +223,7 @@ mod tests {
         Gid {
             index,
             bytes: address_to_gid(address.parse().unwrap()),
-            is_version_2: is_roce_v2,
+            is_roce_v2,
         }
     }
 
