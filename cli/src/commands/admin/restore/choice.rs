@@ -90,8 +90,8 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
 /// Selects the newest restorable backup that matches the filter, and returns its chain: the backup
 /// and those that it depends on. Reports through `notify` why any newer backups cannot be used.
 ///
-/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
-/// 1. If numbers and timestamps disagree on which backup is the newest, this fails, and the
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart
+/// at 1. If numbers and timestamps disagree on which backup is the newest, this fails, and the
 /// operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
