@@ -13,7 +13,8 @@ pub struct Session {
     /// The temporary access key id, which starts with `ASIA`.
     pub access_key: String,
     /// The user or role that the session acts as.
-    pub of: SessionSubject,
+    #[serde(rename = "of")]
+    pub subject: SessionSubject,
     /// Session policies as JSON. These policies further restrict the permissions of the session's
     /// user or role.
     pub policies: Vec<String>,

@@ -59,7 +59,7 @@ fn render_timeline(run: &RunReport) -> String {
     let end_us = run
         .history
         .iter()
-        .map(|record| record.ended)
+        .map(|record| record.end_us)
         .chain(run.faults.iter().map(|fault| fault.until))
         .max();
     let pixels_per_us = (PAGE_WIDTH - LEFT_MARGIN - 10.0) / end_us.unwrap_or(1).max(1) as f64;
@@ -78,7 +78,7 @@ fn render_timeline(run: &RunReport) -> String {
     );
     draw_axes(&mut svg, end_us.unwrap_or(0), &time_to_x);
     for record in &run.history {
-        draw_marker(&mut svg, record, time_to_x(record.began));
+        draw_marker(&mut svg, record, time_to_x(record.start_us));
     }
     for (lane_index, victim) in victims.iter().enumerate() {
         let y = lanes_top + lane_index as f64 * LANE_HEIGHT;
@@ -180,7 +180,7 @@ fn draw_axes(svg: &mut String, end_us: u64, time_to_x: &impl Fn(u64) -> f64) {
 }
 
 fn draw_marker(svg: &mut String, record: &Record, x: f64) {
-    let y_pos = latency_to_y(record.ended.saturating_sub(record.began));
+    let y_pos = latency_to_y(record.end_us.saturating_sub(record.start_us));
     let kind = match record.outcome.kind() {
         "ok" | "refused" if record.action.is_write() => "write",
         "ok" | "refused" => "read",

@@ -74,7 +74,7 @@ impl RunReport {
             if matches!(record.outcome.kind(), "ok" | "refused") {
                 stats
                     .latencies_us
-                    .push(record.ended.saturating_sub(record.began));
+                    .push(record.end_us.saturating_sub(record.start_us));
             }
         }
         for stats in stats_by_kind.values_mut() {
@@ -104,7 +104,7 @@ impl RunReport {
             .history
             .iter()
             .filter(|record| matches!(record.outcome.kind(), "ok" | "refused"))
-            .map(|record| record.ended)
+            .map(|record| record.end_us)
             .collect();
         success_times.sort_unstable();
         let longest_gap_us = success_times

@@ -604,7 +604,7 @@ fn time_to_last_failure(journal: &Journal, faults_ended_at: Instant) -> Duration
         .records()
         .iter()
         .filter(|record| is_failure(record))
-        .map(|record| record.ended)
+        .map(|record| record.end_us)
         .max();
     Duration::from_micros(last_failure_us.unwrap_or(0).saturating_sub(faults_ended_us))
 }

@@ -178,7 +178,7 @@ impl Directory {
     /// Returns the identity of a session, or `None` if the session's user or role, or a policy
     /// attached to either, no longer exists.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
-        let subject_identity = match &session.of {
+        let subject_identity = match &session.subject {
             SessionSubject::User { access_key, .. } => {
                 (*self.identity_for_key(access_key)?).clone()
             }
@@ -193,7 +193,9 @@ impl Directory {
             .map(|text| compile_identity_policy("the session".to_owned(), text));
         let mut session_policies: Vec<Arc<NamedPolicy>> =
             session_policies.collect::<Option<_>>()?;
-        if session_policies.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
+        if session_policies.is_empty()
+            && matches!(session.subject, SessionSubject::Federated { .. })
+        {
             session_policies.push(compile_identity_policy(
                 "the session, which has no policy,".to_owned(),
                 NO_OP_POLICY,

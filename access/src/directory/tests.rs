@@ -363,7 +363,7 @@ fn deleting_role_ends_its_sessions() {
     let role_id = store.directory().role("job").unwrap().entity.id.clone();
     let role_session = |policies: &[&str]| Session {
         access_key: "ASIA".into(),
-        of: SessionSubject::Role {
+        subject: SessionSubject::Role {
             role: "Job".into(),
             id: role_id.clone(),
             name: "run-1".into(),
@@ -415,7 +415,7 @@ fn federated_user_is_limited_by_issuer_and_session() {
             (access_key.to_owned(), String::new(), "page".to_owned());
         let session = Session {
             access_key: format!("ASIA{access_key}{}", policies.len()),
-            of: SessionSubject::Federated {
+            subject: SessionSubject::Federated {
                 access_key,
                 secret_digest,
                 name,

@@ -135,7 +135,7 @@ impl Case {
         let policies = session_policy.into_iter().collect();
         let session = Session {
             access_key: "ASIA".into(),
-            of: subject,
+            subject,
             policies,
             context: Vec::new(),
             issued_s: 0,

@@ -144,7 +144,7 @@ pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     else {
         return false;
     };
-    match &session.of {
+    match &session.subject {
         SessionSubject::User {
             access_key,
             secret_digest,
@@ -288,7 +288,7 @@ mod tests {
     fn sample_session() -> Session {
         Session {
             access_key: "ASIAEXAMPLE".into(),
-            of: SessionSubject::User {
+            subject: SessionSubject::User {
                 access_key: "alice".into(),
                 secret_digest: String::new(),
             },
@@ -423,7 +423,7 @@ mod tests {
         };
         let (session, session_secret_key) = (
             Session {
-                of: subject,
+                subject,
                 ..sample_session()
             },
             keyring.secret_key("ASIAEXAMPLE"),

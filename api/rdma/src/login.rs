@@ -248,7 +248,7 @@ impl Client {
     /// Returns the name under which this client's resource usage is counted. All sessions of a user
     /// or role share one name, and therefore the same limits.
     pub(super) fn account(&self) -> String {
-        match self.session.as_ref().map(|session| &session.of) {
+        match self.session.as_ref().map(|session| &session.subject) {
             None => self.requester.access_key.clone(),
             Some(
                 SessionSubject::User { access_key, .. }

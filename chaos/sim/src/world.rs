@@ -218,13 +218,17 @@ fn format_summary(
         let _ = writeln!(text, "  history of {key} up to the violation:");
         let mut earlier_records: Vec<_> = records
             .into_iter()
-            .filter(|record| record.began <= violation.at)
+            .filter(|record| record.start_us <= violation.at)
             .collect();
-        earlier_records.sort_by_key(|record| record.began);
+        earlier_records.sort_by_key(|record| record.start_us);
         for record in &earlier_records[earlier_records.len().saturating_sub(MAX_PRINTED_RECORDS)..]
         {
-            let (start_us, end_us, client, endpoint) =
-                (record.began, record.ended, record.client, &record.endpoint);
+            let (start_us, end_us, client, endpoint) = (
+                record.start_us,
+                record.end_us,
+                record.client,
+                &record.endpoint,
+            );
             let _ = writeln!(
                 text,
                 "    {start_us:>9} - {end_us:>9} client {client} {endpoint}: {:?} -> {:?}",

@@ -52,7 +52,7 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
         .filter(is_failure)
         .filter(|record| !is_excused(record, faults))
         .collect();
-    let first_failure = failures.iter().min_by_key(|record| record.began)?;
+    let first_failure = failures.iter().min_by_key(|record| record.start_us)?;
     let text = format!(
         "{} requests failed through healthy gateways; the first was {} {} through {}, with outcome {:?}",
         failures.len(),
@@ -64,7 +64,7 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
     Some(Violation {
         invariant: "I7",
         text,
-        at: first_failure.began,
+        at: first_failure.start_us,
     })
 }
 
@@ -94,7 +94,7 @@ fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>
             kind if kind.causes_outage() => FULL_RESTART_GRACE_US,
             _ => RESTART_GRACE_US,
         };
-        fault.at <= record.ended && record.began <= fault.until + grace_us
+        fault.at <= record.end_us && record.start_us <= fault.until + grace_us
     })
 }
 
@@ -215,8 +215,8 @@ mod tests {
             endpoint: endpoint.to_owned(),
             key: "k".to_owned(),
             action: Action::Get,
-            began: start_us,
-            ended: start_us + 10,
+            start_us,
+            end_us: start_us + 10,
             outcome: Outcome::Failed("no".to_owned()),
         };
         let injected_fault = |kind: FaultKind, victim: &str| InjectedFault {

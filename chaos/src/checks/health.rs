@@ -309,12 +309,12 @@ fn find_outage(
     let mut puts: Vec<&Record> = history
         .iter()
         .filter(is_put)
-        .filter(|put| put.ended <= end_us)
+        .filter(|put| put.end_us <= end_us)
         .collect();
-    puts.sort_by_key(|put| put.ended);
+    puts.sort_by_key(|put| put.end_us);
     let has_failed = |put: &Record| {
         matches!(put.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
-            && put.began >= start_us
+            && put.start_us >= start_us
             && !is_gateway_faulted(put, faults)
     };
     puts.split(|put| put.outcome == Outcome::Done)
@@ -324,7 +324,7 @@ fn find_outage(
                 .filter(|put| has_failed(put))
                 .collect();
             let (first_failure, last_failure) = (failed_puts.first()?, failed_puts.last()?);
-            let duration_us = last_failure.began.saturating_sub(first_failure.ended);
+            let duration_us = last_failure.start_us.saturating_sub(first_failure.end_us);
             let text = format!(
                 "the cluster's health was reported as ok while all {} PUTs in {} s failed; the first failure was {:?}",
                 failed_puts.len(),
@@ -334,7 +334,7 @@ fn find_outage(
             (duration_us >= MIN_OUTAGE_US).then_some(Violation {
                 invariant: "I13",
                 text,
-                at: first_failure.ended,
+                at: first_failure.end_us,
             })
         })
 }

@@ -208,8 +208,8 @@ impl Intruder {
                 condition: Condition::None,
                 parts: false,
             },
-            began: start_us,
-            ended: self.journal.now_us(),
+            start_us,
+            end_us: self.journal.now_us(),
             outcome: Outcome::Failed("aborted".to_owned()),
         });
     }

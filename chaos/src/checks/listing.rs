@@ -66,14 +66,14 @@ fn is_possibly_applied_write(record: &Record) -> bool {
 fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
     let is_stored_before_listing_and_not_removed = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {
-            latest_effect_time(put) < listing.began && !may_be_removed(writes, value, listing)
+            latest_effect_time(put) < listing.start_us && !may_be_removed(writes, value, listing)
         }
         _ => false,
     };
     let latest_put = writes
         .iter()
         .filter(is_stored_before_listing_and_not_removed)
-        .max_by_key(|put| put.began)?;
+        .max_by_key(|put| put.start_us)?;
     let may_hide_put = |write: &&Record| match write.action {
         Action::Delete => true,
         Action::Expire(value) => latest_put.action.added_version() == Some(value),
@@ -82,8 +82,8 @@ fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
     };
     let may_be_deleted = writes.iter().any(|write| {
         may_hide_put(write)
-            && latest_effect_time(write) >= latest_put.began
-            && write.began <= listing.ended
+            && latest_effect_time(write) >= latest_put.start_us
+            && write.start_us <= listing.end_us
     });
     (!may_be_deleted).then(|| {
         "is missing from the listing, although it was stored earlier and not deleted".to_owned()
@@ -96,7 +96,7 @@ fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value)
     let Some(put) = writes
         .iter()
         .find(is_match)
-        .filter(|put| put.began <= listing.ended)
+        .filter(|put| put.start_us <= listing.end_us)
     else {
         return Some("is listed with a version that was never stored under this key".to_owned());
     };
@@ -108,7 +108,7 @@ fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value)
         None => write.action == Action::Delete,
     };
     let is_between_put_and_listing = |write: &Record| {
-        write.began > latest_effect_time(put) && latest_effect_time(write) < listing.began
+        write.start_us > latest_effect_time(put) && latest_effect_time(write) < listing.start_us
     };
     let superseding_write = writes
         .iter()

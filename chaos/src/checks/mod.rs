@@ -53,7 +53,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             violations.push(Violation {
                 invariant: "I3",
                 text,
-                at: record.ended,
+                at: record.end_us,
             });
         }
     }
@@ -79,7 +79,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations.extend(listing_errors.map(|(text, record)| Violation {
         invariant: "I2",
         text: format!("LIST through {}: {text}", record.endpoint),
-        at: record.ended,
+        at: record.end_us,
     }));
     violations
 }
@@ -105,6 +105,6 @@ fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
     Some(Violation {
         invariant: "I2",
         text,
-        at: record.ended,
+        at: record.end_us,
     })
 }

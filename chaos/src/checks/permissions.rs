@@ -39,7 +39,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 }
 
 fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
-    changes.sort_by_key(|change| change.began);
+    changes.sort_by_key(|change| change.start_us);
     let is_acknowledged = |change: &&Record| change.outcome == Outcome::Done;
     // Ignore everything after the first change with an unknown outcome. That change may take effect
     // at any later time, or never, so the permission state after it cannot be determined.
@@ -51,11 +51,11 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
     let find_violation = |request: &&Record| {
         let last_acknowledged_index = relevant_changes
             .iter()
-            .rposition(|change| is_acknowledged(change) && change.ended < request.began)?;
+            .rposition(|change| is_acknowledged(change) && change.end_us < request.start_us)?;
         let mut possibly_visible_changes = relevant_changes
             .iter()
             .skip(last_acknowledged_index)
-            .take_while(|change| change.began <= request.ended);
+            .take_while(|change| change.start_us <= request.end_us);
         let problem = match request.outcome {
             Outcome::Done
                 if !possibly_visible_changes
@@ -63,7 +63,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
             {
                 "succeeded, although it had been forbidden"
             }
-            Outcome::Refused
+            Outcome::Rejected
                 if possibly_visible_changes
                     .all(|change| allows(&change.action, &request.action)) =>
             {
@@ -80,7 +80,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
         Some(Violation {
             invariant: "I12",
             text,
-            at: request.ended,
+            at: request.end_us,
         })
     };
     requests.iter().filter_map(find_violation).collect()

@@ -71,9 +71,9 @@ pub fn check(records: &[&Record]) -> Verdict {
     let operations = build_operations(records);
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
     for (op_index, operation) in operations.iter().enumerate() {
-        events.push((operation.record.began, false, op_index));
+        events.push((operation.record.start_us, false, op_index));
         if operation.has_known_outcome {
-            events.push((operation.record.ended, true, op_index));
+            events.push((operation.record.end_us, true, op_index));
         }
     }
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
@@ -136,7 +136,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .iter()
         .any(|record| record.action.removed_version().is_some());
     let mut sorted_records: Vec<&Record> = records.to_vec();
-    sorted_records.sort_by_key(|record| record.began);
+    sorted_records.sort_by_key(|record| record.start_us);
     let mut last_unknown_op_by_effect: HashMap<Effect, usize> = HashMap::new();
     let mut operations = Vec::new();
     for record in sorted_records {
@@ -169,7 +169,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
 /// Returns the version that an operation read, named in a precondition, or removed.
 fn observed_value(record: &Record) -> Option<Value> {
     match (&record.action, &record.outcome) {
-        (_, Outcome::Saw(read_value)) => *read_value,
+        (_, Outcome::Observed(read_value)) => *read_value,
         (
             Action::Put {
                 condition: Condition::Is(value),
@@ -229,10 +229,10 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
         },
     };
     match (&record.outcome, &record.action) {
-        (Outcome::Saw(observed_value), _) => Some((Effect::Read(*observed_value), true)),
+        (Outcome::Observed(observed_value), _) => Some((Effect::Read(*observed_value), true)),
         (Outcome::Done, action) if action.is_write() => Some((write_effect, true)),
         (Outcome::Unknown(_), action) if action.is_write() => Some((write_effect, false)),
-        (Outcome::Refused, Action::Put { condition, .. }) => Some((
+        (Outcome::Rejected, Action::Put { condition, .. }) => Some((
             Effect::Rejected {
                 condition: *condition,
             },
@@ -304,11 +304,11 @@ fn underlying_versions(
     let remaining_versions: Vec<(Value, &Operation<'_>)> = added_versions.collect();
     let latest_start_us = remaining_versions
         .iter()
-        .map(|(_, operation)| operation.record.began)
+        .map(|(_, operation)| operation.record.start_us)
         .max()
         .unwrap_or(0);
     let may_be_newest = |operation: &Operation<'_>| {
-        !operation.has_known_outcome || operation.record.ended >= latest_start_us
+        !operation.has_known_outcome || operation.record.end_us >= latest_start_us
     };
     let candidates = remaining_versions
         .iter()
@@ -486,14 +486,14 @@ fn remove_dominated_states(
 }
 
 fn placeholder_record() -> Record {
-    let (endpoint, key, outcome) = (String::new(), String::new(), Outcome::Refused);
+    let (endpoint, key, outcome) = (String::new(), String::new(), Outcome::Rejected);
     Record {
         client: 0,
         endpoint,
         key,
         action: Action::Head,
-        began: 0,
-        ended: 0,
+        start_us: 0,
+        end_us: 0,
         outcome,
     }
 }

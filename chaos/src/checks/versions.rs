@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// outcome can take effect at any later time.
 pub fn latest_effect_time(write: &Record) -> u64 {
     if write.outcome == Outcome::Done {
-        write.ended
+        write.end_us
     } else {
         u64::MAX
     }
@@ -25,14 +25,15 @@ pub fn latest_effect_time(write: &Record) -> u64 {
 /// Whether the version was certainly removed before the listing started.
 pub fn is_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
     writes.iter().any(|write| {
-        write.action.removed_version() == Some(version) && latest_effect_time(write) < listing.began
+        write.action.removed_version() == Some(version)
+            && latest_effect_time(write) < listing.start_us
     })
 }
 
 /// Whether the version may have been removed before the listing ended.
 pub fn may_be_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
     writes.iter().any(|write| {
-        write.action.removed_version() == Some(version) && write.began <= listing.ended
+        write.action.removed_version() == Some(version) && write.start_us <= listing.end_us
     })
 }
 
@@ -77,8 +78,8 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
             _ => continue,
         };
         let outcome = match &record.outcome {
-            Outcome::Refused => continue,
-            Outcome::Saw(Some(_)) => Outcome::Saw(Some(VERSION_PRESENT)),
+            Outcome::Rejected => continue,
+            Outcome::Observed(Some(_)) => Outcome::Observed(Some(VERSION_PRESENT)),
             outcome => outcome.clone(),
         };
         histories
@@ -128,7 +129,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             violations.push(Violation {
                 invariant: "I11",
                 text,
-                at: record.ended,
+                at: record.end_us,
             });
         }
         let Outcome::ListedVersions(listed_versions) = &record.outcome else {
@@ -151,7 +152,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
                 violations.push(Violation {
                     invariant: "I2",
                     text,
-                    at: record.ended,
+                    at: record.end_us,
                 });
             }
         }
@@ -160,7 +161,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             violations.push(Violation {
                 invariant: "I2",
                 text,
-                at: record.ended,
+                at: record.end_us,
             });
         }
     }
@@ -174,7 +175,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let is_permitted_removal = |write: &&&Record| {
         write.action.removed_version() == Some(version)
             && !is_forbidden_removal(write)
-            && write.began <= record.ended
+            && write.start_us <= record.end_us
     };
     match record.outcome {
         Outcome::Done
@@ -185,7 +186,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         }
         // The fault-injecting proxy may corrupt a request's credentials, so requests of clients
         // that use the proxy can be rejected legitimately.
-        Outcome::Refused
+        Outcome::Rejected
             if !is_forbidden_removal(record) && record.client < FIRST_PROXIED_CLIENT =>
         {
             Some("was rejected, although the version is not locked")
@@ -207,7 +208,7 @@ fn check_listed_versions(
     };
     for write in writes
         .iter()
-        .filter(|write| latest_effect_time(write) < listing.began)
+        .filter(|write| latest_effect_time(write) < listing.start_us)
     {
         let Some(version) = write.action.added_version() else {
             continue;
@@ -226,8 +227,8 @@ fn check_listed_versions(
         .collect();
     for (index, entry) in attributed_entries.iter().enumerate() {
         let version = entry.version;
-        let Some(adding_write) =
-            write_that_added(version).filter(|adding_write| adding_write.began <= listing.ended)
+        let Some(adding_write) = write_that_added(version)
+            .filter(|adding_write| adding_write.start_us <= listing.end_us)
         else {
             return Some(format!("{version:?} is listed, but was never added"));
         };
@@ -243,8 +244,9 @@ fn check_listed_versions(
         }
         let is_newer = |other_entry: &&&&ListedVersion| {
             other_entry.version.is_marker() == version.is_marker()
-                && write_that_added(other_entry.version)
-                    .is_some_and(|other_write| other_write.began > latest_effect_time(adding_write))
+                && write_that_added(other_entry.version).is_some_and(|other_write| {
+                    other_write.start_us > latest_effect_time(adding_write)
+                })
         };
         if let Some(newer_entry) = later_entries.iter().find(is_newer) {
             return Some(format!(
@@ -258,8 +260,8 @@ fn check_listed_versions(
                 .action
                 .added_version()
                 .is_some_and(is_certainly_retained)
-                && write.began > latest_effect_time(adding_write)
-                && latest_effect_time(write) < listing.began
+                && write.start_us > latest_effect_time(adding_write)
+                && latest_effect_time(write) < listing.start_us
         };
         if entry.is_latest && writes.iter().any(|write| supersedes(&write)) {
             return Some(format!(

@@ -314,7 +314,7 @@ impl Endpoint {
     ) -> Outcome {
         let value = self.versions.find(key, object.etag, object.size);
         match value.and_then(|value| verify(value).map(|()| value)) {
-            Ok(value) => Outcome::Saw(Some(value)),
+            Ok(value) => Outcome::Observed(Some(value)),
             Err(problem) => Outcome::Wrong(problem),
         }
     }
@@ -364,7 +364,7 @@ fn classify_put(result: Result<Stored, Error>, value: Value, condition: Conditio
 fn classify_write_error(error: &Error, has_condition: bool) -> Outcome {
     match error {
         Error::Refused(rejection) if has_condition && is_precondition_failure(&rejection.code) => {
-            Outcome::Refused
+            Outcome::Rejected
         }
         Error::Refused(rejection) if rejection.retry != Retry::OutcomeUnknown => {
             Outcome::Failed(error.to_string())
@@ -384,9 +384,9 @@ fn is_precondition_failure(code: &str) -> bool {
 
 fn classify_read_error(error: &Error) -> Outcome {
     match error.code() {
-        Some("NoSuchKey") => Outcome::Saw(None),
+        Some("NoSuchKey") => Outcome::Observed(None),
         // The range starts beyond the end of the current object.
-        Some("InvalidRange") => Outcome::Refused,
+        Some("InvalidRange") => Outcome::Rejected,
         _ => Outcome::Failed(error.to_string()),
     }
 }

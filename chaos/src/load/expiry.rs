@@ -91,10 +91,11 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     let is_replaced_by = |record: &Record, deadline_us: u64| {
         let mut key_writes = writes_by_key.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done
-            && key_writes.any(|write| write.began >= record.ended && write.ended <= deadline_us)
+            && key_writes
+                .any(|write| write.start_us >= record.end_us && write.end_us <= deadline_us)
     };
     let expirations = expiring_records.filter_map(|record| {
-        let earliest_expiry_us = record.began.saturating_add(min_age_us);
+        let earliest_expiry_us = record.start_us.saturating_add(min_age_us);
         if is_replaced_by(record, earliest_expiry_us) {
             return None;
         }
@@ -104,8 +105,8 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
         );
         Some(Record {
             action,
-            began: earliest_expiry_us,
-            ended: earliest_expiry_us,
+            start_us: earliest_expiry_us,
+            end_us: earliest_expiry_us,
             outcome,
             ..record.clone()
         })

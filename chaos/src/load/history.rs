@@ -178,9 +178,11 @@ pub enum Outcome {
     Done,
     /// Rejected because a precondition failed, the version is locked, the range is invalid, or
     /// access was denied.
-    Refused,
+    #[serde(rename = "refused")]
+    Rejected,
     /// A read returned this version, with the correct bytes, or found no object.
-    Saw(Option<Value>),
+    #[serde(rename = "saw")]
+    Observed(Option<Value>),
     /// A listing: keys with their versions.
     Listed(Vec<(String, Value)>),
     /// A version listing, in the order received.
@@ -197,8 +199,8 @@ impl Outcome {
     /// Returns the display name of the outcome type.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Done | Self::Saw(_) | Self::Listed(_) | Self::ListedVersions(_) => "ok",
-            Self::Refused => "refused",
+            Self::Done | Self::Observed(_) | Self::Listed(_) | Self::ListedVersions(_) => "ok",
+            Self::Rejected => "refused",
             Self::Wrong(_) => "wrong",
             Self::Failed(_) => "failed",
             Self::Unknown(_) => "unknown",
@@ -217,9 +219,11 @@ pub struct Record {
     pub key: String,
     pub action: Action,
     /// Time just before the request was sent, in µs.
-    pub began: u64,
+    #[serde(rename = "began")]
+    pub start_us: u64,
     /// Time when the response had arrived, in µs.
-    pub ended: u64,
+    #[serde(rename = "ended")]
+    pub end_us: u64,
     pub outcome: Outcome,
 }
 

@@ -154,8 +154,8 @@ impl Admin<'_> {
             } else {
                 Action::Forbid
             },
-            began: start_us,
-            ended: self.journal.now_us(),
+            start_us,
+            end_us: self.journal.now_us(),
             outcome,
         });
         is_acknowledged
@@ -212,8 +212,8 @@ impl Guest<'_> {
             endpoint: format!("gateway-{}", self.gateway_number),
             key: guest_name,
             action: Action::Use,
-            began: start_us,
-            ended: self.journal.now_us(),
+            start_us,
+            end_us: self.journal.now_us(),
             outcome,
         });
     }
@@ -224,7 +224,7 @@ impl Guest<'_> {
 fn classify_error(error: &ClientError) -> Outcome {
     match error_code(error) {
         "NoSuchKey" | "BundleKeyNotFound" => Outcome::Done,
-        "AccessDenied" | "InvalidAccessKeyId" => Outcome::Refused,
+        "AccessDenied" | "InvalidAccessKeyId" => Outcome::Rejected,
         _ => Outcome::Failed(error.to_string()),
     }
 }

@@ -250,8 +250,8 @@ impl Admin<'_> {
             endpoint: "a gateway".to_owned(),
             key: bucket_name(bucket_number),
             action: Action::Share(allowed_operations),
-            began: start_us,
-            ended: self.journal.now_us(),
+            start_us,
+            end_us: self.journal.now_us(),
             outcome,
         });
         is_acknowledged
@@ -305,8 +305,8 @@ impl Visitor<'_> {
             endpoint: format!("gateway-{}", self.gateway_number),
             key: s3.bucket().to_owned(),
             action: Action::Visit(operation),
-            began: start_us,
-            ended: self.journal.now_us(),
+            start_us,
+            end_us: self.journal.now_us(),
             outcome,
         });
     }
@@ -314,7 +314,7 @@ impl Visitor<'_> {
 
 fn classify_error(error: &ClientError) -> Outcome {
     match error_code(error) {
-        "AccessDenied" => Outcome::Refused,
+        "AccessDenied" => Outcome::Rejected,
         _ => Outcome::Failed(error.to_string()),
     }
 }

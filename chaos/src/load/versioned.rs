@@ -229,7 +229,7 @@ impl VersionedBucket {
             }
         });
         observed_version.map_or_else(Outcome::Wrong, |observed_version| {
-            Outcome::Saw(Some(observed_version))
+            Outcome::Observed(Some(observed_version))
         })
     }
 
@@ -270,7 +270,7 @@ impl VersionedBucket {
             .await
         {
             Ok(_) => Outcome::Done,
-            Err(error) if error_code(&error) == "AccessDenied" => Outcome::Refused,
+            Err(error) if error_code(&error) == "AccessDenied" => Outcome::Rejected,
             Err(error) => classify_write_error(&error, false),
         }
     }
@@ -436,7 +436,7 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
         _ => true,
     };
     match error_code(error) {
-        "PreconditionFailed" | "NoSuchKey" if has_condition => Outcome::Refused,
+        "PreconditionFailed" | "NoSuchKey" if has_condition => Outcome::Rejected,
         _ if is_definite_failure => Outcome::Failed(error.to_string()),
         _ => Outcome::Unknown(error.to_string()),
     }
@@ -450,9 +450,11 @@ fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
         _ => 0,
     };
     match (status, version) {
-        (404, None) if matches!(error_code(error), "" | "NoSuchKey") => Outcome::Saw(None),
-        (404, Some(_)) if matches!(error_code(error), "" | "NoSuchVersion") => Outcome::Saw(None),
-        (405, Some(version)) if version.is_marker() => Outcome::Saw(Some(version)),
+        (404, None) if matches!(error_code(error), "" | "NoSuchKey") => Outcome::Observed(None),
+        (404, Some(_)) if matches!(error_code(error), "" | "NoSuchVersion") => {
+            Outcome::Observed(None)
+        }
+        (405, Some(version)) if version.is_marker() => Outcome::Observed(Some(version)),
         (405, _) => Outcome::Wrong(
             "the response reports a delete marker for a version that is not a delete marker"
                 .to_owned(),

@@ -421,7 +421,7 @@ impl Worker {
     /// Adds an operation that has just ended to the journal.
     fn record(&mut self, key: &str, action: Action, start_us: u64, outcome: Outcome) -> Outcome {
         match (&outcome, &action) {
-            (Outcome::Saw(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
+            (Outcome::Observed(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
                 if !value.is_marker() =>
             {
                 self.last_seen_values.insert(key.to_owned(), *value);
@@ -434,8 +434,8 @@ impl Worker {
             endpoint: self.endpoint.name.clone(),
             key: key.to_owned(),
             action,
-            began: start_us,
-            ended: self.journal.now_us(),
+            start_us,
+            end_us: self.journal.now_us(),
             outcome: outcome.clone(),
         });
         outcome

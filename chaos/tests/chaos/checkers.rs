@@ -23,8 +23,8 @@ fn record(key: &str, (start_us, end_us): (u64, u64), action: Action, outcome: Ou
         endpoint: "test".to_owned(),
         key: key.to_owned(),
         action,
-        began: start_us,
-        ended: end_us,
+        start_us,
+        end_us,
         outcome,
     }
 }
@@ -67,7 +67,7 @@ fn get(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
         "k",
         interval,
         Action::Get,
-        Outcome::Saw(observed_version.map(value)),
+        Outcome::Observed(observed_version.map(value)),
     )
 }
 
@@ -155,7 +155,7 @@ fn lost_update_is_caught() {
     assert_accepted(&[
         put(1, (0, 10)),
         put_if_match(2, (20, 40), Outcome::Done),
-        put_if_match(3, (25, 45), Outcome::Refused),
+        put_if_match(3, (25, 45), Outcome::Rejected),
     ]);
     let put_if_absent =
         |number, interval| put_if(number, Condition::Absent, interval, Outcome::Done);
@@ -171,7 +171,7 @@ fn lost_update_is_caught() {
 
 #[test]
 fn spurious_precondition_failure_is_caught() {
-    let rejected_put = |interval| put_if(2, Condition::Absent, interval, Outcome::Refused);
+    let rejected_put = |interval| put_if(2, Condition::Absent, interval, Outcome::Rejected);
     assert_caught(
         &[rejected_put((0, 10))],
         "not linearizable at PUT if-none-match",
@@ -256,7 +256,7 @@ fn violation_is_caught_among_many_unknown_outcomes() {
                 value_number(4),
                 Condition::Absent,
                 (start_us + 20, start_us + 60),
-                Outcome::Refused,
+                Outcome::Rejected,
             ),
             get(Some(value_number(2)), (start_us + 70, start_us + 80)),
         ]);
@@ -383,7 +383,7 @@ fn read(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
         "version/0",
         interval,
         Action::Get,
-        Outcome::Saw(observed_version.map(value)),
+        Outcome::Observed(observed_version.map(value)),
     )
 }
 
@@ -447,7 +447,7 @@ fn lost_delete_marker_is_caught() {
             "version/0",
             interval,
             Action::HeadVersion(marker),
-            Outcome::Saw(observed_version),
+            Outcome::Observed(observed_version),
         )
     };
     assert_accepted(&[&base_history[..], &[head_version(Some(marker), (80, 90))]].concat());
@@ -472,7 +472,7 @@ fn version_persists_until_removed() {
             "version/0",
             interval,
             Action::GetVersion(value(1)),
-            Outcome::Saw(observed_version.map(value)),
+            Outcome::Observed(observed_version.map(value)),
         )
     };
     let base_history = [
@@ -541,12 +541,12 @@ fn removal_of_locked_version_is_caught() {
             &removal_history(key, false, Outcome::Done),
             "removed a locked version",
         );
-        assert_accepted(&removal_history(key, false, Outcome::Refused));
+        assert_accepted(&removal_history(key, false, Outcome::Rejected));
         let missing_version_read = record(
             key,
             (40, 50),
             Action::GetVersion(value(1)),
-            Outcome::Saw(None),
+            Outcome::Observed(None),
         );
         // A forbidden removal with an unknown outcome cannot have taken effect either.
         assert_caught(
@@ -568,7 +568,7 @@ fn removal_of_locked_version_is_caught() {
     );
     assert_accepted(&removal_history("governed/0", true, Outcome::Done));
     assert_caught(
-        &removal_history("version/0", false, Outcome::Refused),
+        &removal_history("version/0", false, Outcome::Rejected),
         "the version is not locked",
     );
 }
@@ -699,10 +699,10 @@ fn guest_is_served_only_while_allowed() {
     };
     assert_accepted(&history_with_request((20, 30), Outcome::Done));
     assert_caught(
-        &history_with_request((20, 30), Outcome::Refused),
+        &history_with_request((20, 30), Outcome::Rejected),
         "I12 guest-1: GET by guest through test was denied",
     );
-    assert_accepted(&history_with_request((120, 130), Outcome::Refused));
+    assert_accepted(&history_with_request((120, 130), Outcome::Rejected));
     assert_caught(
         &history_with_request((120, 130), Outcome::Done),
         "succeeded, although it had been forbidden",
@@ -711,7 +711,7 @@ fn guest_is_served_only_while_allowed() {
     // with an unknown outcome.
     for interval in [(95, 120), (105, 130), (190, 205), (300, 310)] {
         assert_accepted(&history_with_request(interval, Outcome::Done));
-        assert_accepted(&history_with_request(interval, Outcome::Refused));
+        assert_accepted(&history_with_request(interval, Outcome::Rejected));
     }
     assert_accepted(&history_with_request(
         (120, 130),
@@ -759,7 +759,7 @@ fn visitor_access_follows_bucket_policy() {
     assert_accepted(&history_with_request(
         write_operation,
         (20, 30),
-        Outcome::Refused,
+        Outcome::Rejected,
     ));
     assert_caught(
         &history_with_request(write_operation, (20, 30), Outcome::Done),
@@ -770,12 +770,12 @@ fn visitor_access_follows_bucket_policy() {
         "GET by visitor through test succeeded",
     );
     assert_caught(
-        &history_with_request(read_operation, (20, 30), Outcome::Refused),
+        &history_with_request(read_operation, (20, 30), Outcome::Rejected),
         "was denied, although it had been allowed",
     );
     // A request that overlaps a change is still checked if the old and new policies agree on it.
     assert_caught(
-        &history_with_request(read_operation, (95, 105), Outcome::Refused),
+        &history_with_request(read_operation, (95, 105), Outcome::Rejected),
         "was denied, although it had been allowed",
     );
     assert_caught(
@@ -790,7 +790,7 @@ fn visitor_access_follows_bucket_policy() {
     assert_accepted(&history_with_request(
         write_operation,
         (95, 105),
-        Outcome::Refused,
+        Outcome::Rejected,
     ));
     // The last change has an unknown outcome, so it may take effect at any time.
     assert_accepted(&history_with_request(
@@ -801,7 +801,7 @@ fn visitor_access_follows_bucket_policy() {
     assert_accepted(&history_with_request(
         read_operation,
         (300, 310),
-        Outcome::Refused,
+        Outcome::Rejected,
     ));
     assert_caught(
         &history_with_request(VisitorOperation::Write(0), (300, 310), Outcome::Done),
@@ -880,7 +880,7 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
         let outcome = match (is_response_lost, condition_holds) {
             (true, _) => unknown_outcome(),
             (false, true) => Outcome::Done,
-            (false, false) => Outcome::Refused,
+            (false, false) => Outcome::Rejected,
         };
         match kind {
             0..=3 => history.push(put_if(number, condition, interval, outcome)),
@@ -889,7 +889,7 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
                 "k",
                 interval,
                 Action::Get,
-                Outcome::Saw(register_value),
+                Outcome::Observed(register_value),
             )),
         }
         if effect_time.is_some() && condition_holds && kind < 5 {
@@ -980,7 +980,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
                     "version/0",
                     interval,
                     Action::Get,
-                    Outcome::Saw(observed_version),
+                    Outcome::Observed(observed_version),
                 ));
                 continue;
             }
@@ -1019,7 +1019,7 @@ proptest! {
     #[test]
     fn read_of_overwritten_version_is_caught(clients in client_steps_strategy(), write_index in 0..1000usize) {
         let mut history = simulate_register(&clients);
-        let end = history.iter().map(|record| record.ended).max().unwrap_or(0) + 10_000;
+        let end = history.iter().map(|record| record.end_us).max().unwrap_or(0) + 10_000;
         let acknowledged_writes = history.iter().filter(|record| record.action.is_write() && record.outcome == Outcome::Done);
         let Some(old_write) = acknowledged_writes.clone().nth(write_index % acknowledged_writes.count().max(1)).cloned() else { return Ok(()) };
         let stale_value = match old_write.action {
@@ -1029,7 +1029,7 @@ proptest! {
         // Append an acknowledged write, followed by a read of the old version.
         history.push(put(90_000, (end, end + 1)));
         let has_unknown_delete = history.iter().any(|record| matches!(record.outcome, Outcome::Unknown(_)) && record.action == Action::Delete);
-        history.push(record("k", (end + 2, end + 3), Action::Get, Outcome::Saw(stale_value)));
+        history.push(record("k", (end + 2, end + 3), Action::Get, Outcome::Observed(stale_value)));
         let records: Vec<&Record> = history.iter().collect();
         let verdict = register::check(&records);
         // A DELETE with an unknown outcome may take effect now, which would explain an empty read.

@@ -65,7 +65,7 @@ fn issue_credentials(config: &Config, name: &str, lifetime: Duration) -> (String
     let now_s = now_ms() / 1000;
     let session = Session {
         access_key: format!("ASIA{name}"),
-        of: SessionSubject::User {
+        subject: SessionSubject::User {
             access_key: ALICE.0.to_owned(),
             secret_digest: keyring.digest(ALICE.1),
         },

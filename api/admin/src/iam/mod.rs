@@ -46,7 +46,7 @@ type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 /// an access key. AWS allows such calls only with MFA.
 pub fn may_use_iam(call: &Call) -> bool {
     !matches!(
-        call.session.as_ref().map(|session| &session.of),
+        call.session.as_ref().map(|session| &session.subject),
         Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })
     )
 }

@@ -29,7 +29,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         return Err(ApiError::new("AccessDenied", 403, message));
     }
     if matches!(
-        call.session.as_ref().map(|session| &session.of),
+        call.session.as_ref().map(|session| &session.subject),
         Some(SessionSubject::Federated { .. })
     ) {
         let message = "Cannot call AssumeRole with the credentials of a federated user";
@@ -37,7 +37,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     }
     let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
     let is_chained = matches!(
-        call.session.as_ref().map(|session| &session.of),
+        call.session.as_ref().map(|session| &session.subject),
         Some(SessionSubject::Role { .. })
     );
     if let Some(session) = &call.session {

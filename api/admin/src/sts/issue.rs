@@ -89,7 +89,7 @@ pub fn issue_credentials(
     } = request;
     let session = Session {
         access_key,
-        of: subject,
+        subject,
         policies,
         context: condition_keys,
         issued_s: issued_at_s,

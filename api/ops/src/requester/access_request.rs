@@ -511,7 +511,12 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 impl Authorize for AccessRequest {
     /// Temporary credentials count as their user or role, so that more sessions get no more turns.
     fn account(&self) -> &str {
-        match self.requester.session.as_ref().map(|session| &session.of) {
+        match self
+            .requester
+            .session
+            .as_ref()
+            .map(|session| &session.subject)
+        {
             None => &self.requester.access_key,
             Some(
                 SessionSubject::User { access_key, .. }
