@@ -149,7 +149,7 @@ impl Connection {
     /// Lets an `shm` peer map an export, and returns the token that the peer needs for that. Only
     /// the end that accepted the connection can send exports. The access cannot be revoked.
     pub async fn send_export(&self, export: &Export) -> io::Result<u64> {
-        match &self.handle.link {
+        match &self.open_link.link {
             Link::Shm(link) => link.send_export(export).await,
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -157,7 +157,7 @@ impl Connection {
 
     /// Maps an export of `bytes` bytes that the peer has sent. The mapping outlives the connection.
     pub async fn map_export(&self, token: u64, bytes: usize) -> io::Result<Bytes> {
-        match &self.handle.link {
+        match &self.open_link.link {
             Link::Shm(link) => link.map_export(token, bytes).await,
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
