@@ -676,7 +676,7 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
                 match is_removal_pass {
                     false => overlay.put(Space::Objects, key.to_be_bytes().to_vec(), value),
                     true if should_remove(key) => {
-                        overlay.remove(Space::Objects, &key.to_be_bytes())
+                        overlay.remove(Space::Objects, &key.to_be_bytes());
                     }
                     true => {}
                 }
