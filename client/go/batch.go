@@ -71,7 +71,7 @@ func (client *Client) PutMany(ctx context.Context, bucket string, items []PutIte
 func checkGetItems(items []GetItem) error {
 	for _, item := range items {
 		if item.Start < 0 || item.Length < 0 || item.Last < 0 || (item.Last > 0 && (item.Start > 0 || item.Length > 0)) {
-			return nil, &Error{Kind: InvalidArgument, Text: fmt.Sprintf("invalid range in %+v: set either Last, or Start and Length, and none negative", item)}
+			return &Error{Kind: InvalidArgument, Text: fmt.Sprintf("invalid range in %+v: set either Last, or Start and Length, and none negative", item)}
 		}
 	}
 	return checkItemCount(len(items))
