@@ -5,6 +5,8 @@ use crate::minio::Minio;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
+use tenfour_ops::dates::iso_date;
+use tenfour_report::units::now_ms;
 
 /// The secret key of all users and service accounts: the shortest that MinIO accepts.
 const SECRET_KEY: &str = "a b+c/d=";
@@ -75,9 +77,12 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         ("suspended", "readwrite"),
         ("nobody", ""),
     ];
+    // MinIO accepts an expiry date within a year.
+    let next_week = iso_date(now_ms() + 7 * 86_400_000);
+    let expiring_account = format!("alice --expiry {}", &next_week[..10]);
     let accounts = [
         ("alice-job", "alice"),
-        ("alice-expiring", "alice --expiry 2099-01-01"),
+        ("alice-expiring", expiring_account.as_str()),
         ("alice-limited", "alice --policy versions"),
         ("bob-limited", "bob@example.com --policy data-bucket"),
         ("reader-off", "reader"),
@@ -111,7 +116,8 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
     ] {
         admin(minio, line);
     }
-    users.iter().chain(&accounts).map(|(key, _)| *key).collect()
+    let user_keys = users.map(|(key, _)| key).into_iter();
+    user_keys.chain(accounts.map(|(key, _)| key)).collect()
 }
 
 /// Returns whether the import succeeded, and its report.
