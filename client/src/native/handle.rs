@@ -28,7 +28,7 @@ use bytes::Bytes;
 use loaded::LoadedCopy;
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use tenfour_types::native::handles::{NO_SUCH_HANDLE, ONE_SIDED_UNAVAILABLE};
 use tenfour_types::native::{self, Conditions, ObjectInfo, Refusal, Retry, Tag};
@@ -55,6 +55,8 @@ struct HandleInner {
     reopen_lock: tokio::sync::Mutex<()>,
     /// Held during a load, since a second one would replace the first one's grants.
     load_lock: tokio::sync::Mutex<()>,
+    /// Whether a load was ever requested, in which case reopening the object loads it again.
+    wants_copy: AtomicBool,
     copy: RwLock<Option<Arc<LoadedCopy>>>,
     validation_failures: AtomicU64,
 }
@@ -142,6 +144,7 @@ impl ObjectHandle {
     /// Has the gateway load the object for one-sided reads. Fails with the code
     /// `OneSidedUnavailable` and the reason if that is impossible; reads by request still work.
     pub async fn load(&self) -> Result<(), Error> {
+        self.inner.wants_copy.store(true, Ordering::Relaxed);
         let _guard = self.inner.load_lock.lock().await;
         if self.loaded_copy().is_some() {
             return Ok(());

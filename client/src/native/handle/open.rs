@@ -4,7 +4,7 @@ use super::binding::{Binding, is_version_gone};
 use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
 use crate::native::{Client, Error, ListOptions};
 use std::pin::Pin;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use tenfour_types::native::{self, Conditions, Entry};
 use tokio::task::JoinSet;
@@ -50,6 +50,7 @@ impl Client {
                 binding: RwLock::new(Some(Arc::new(binding))),
                 reopen_lock: tokio::sync::Mutex::default(),
                 load_lock: tokio::sync::Mutex::default(),
+                wants_copy: AtomicBool::new(false),
                 copy: RwLock::default(),
                 validation_failures: AtomicU64::new(0),
             }),
@@ -167,7 +168,7 @@ impl ObjectHandle {
         if let Some(stored) = &mut *stored_binding.unwrap_or_else(PoisonError::into_inner) {
             *stored = Arc::new(binding);
         }
-        if inner.options.one_sided {
+        if inner.wants_copy.load(Ordering::Relaxed) {
             tokio::spawn(self.clone().load_if_possible());
         }
         Ok(())
