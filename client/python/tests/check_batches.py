@@ -37,7 +37,10 @@ class World:
         self.client = self.clients["shm"]
         self.client.create_bucket(BUCKET)
         self.options = {"endpoints": cluster.endpoints["shm"], **cluster.keys}
-        self.files = TenfourFileSystem(**self.options)
+
+    @property
+    def files(self):
+        return TenfourFileSystem(**self.options, skip_instance_cache=True)
 
 
 @check
@@ -218,24 +221,31 @@ def fsspec_stores_nothing_when_the_block_raises(world):
         (lambda: fsspec.open(f"tenfour://{path}", "wt", compression="gzip", **world.options), "partial"),
     ]
     for number, (open_file, content) in enumerate(openers):
-        for transaction in contextlib.nullcontext(), files.transaction:
-            with transaction, contextlib.suppress(ZeroDivisionError), open_file() as file:
-                file.write(content)
-                raise ZeroDivisionError
-            del file
-            gc.collect()
-            assert files.cat_file(path) == b"old", number
+        with contextlib.suppress(ZeroDivisionError), open_file() as file:
+            file.write(content)
+            raise ZeroDivisionError
+        del file
+        gc.collect()
+        assert files.cat_file(path) == b"old", number
+    with files.transaction, contextlib.suppress(ZeroDivisionError), files.open(path, "w") as file:
+        file.write("partial")
+        raise ZeroDivisionError
+    files.start_transaction()
+    files.open(path, "wb", block_size=1 << 20).write(DATA)
+    raises(OSError, files.end_transaction)
+    assert files.cat_file(path) == b"old"
 
 
 @check
 def fsspec_stores_files_that_report_an_exception(world):
-    log = world.files.open(f"{BUCKET}/log", "w")
+    files = world.files
+    log = files.open(f"{BUCKET}/log", "w")
     try:
         raise ZeroDivisionError
     except ZeroDivisionError:
         log.write("failed")
         log.close()
-        with world.files.open(f"{BUCKET}/report", "w") as report:
+        with files.open(f"{BUCKET}/report", "w") as report:
             report.write("failed")
     assert world.client.get_many(BUCKET, ["log", "report"]) == [b"failed"] * 2
 

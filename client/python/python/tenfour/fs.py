@@ -287,6 +287,9 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
     def commit(self) -> None:
         if self._is_discarded:
             return
+        if not self.forced:
+            self.discard()
+            raise OSError(f"{self.path} was not stored, because it was still open when its transaction ended: close it first")
         bucket, key = self.fs._parts(self.path)
         size = self._written.tell()
         with self._written, _as_files_have_it(self.path):
