@@ -30,6 +30,13 @@ pub struct Call {
     completion: Option<Completion>,
 }
 
+impl Call {
+    /// Returns whether a call may return its result directly: it is synchronous and not cancelled.
+    pub fn may_return_directly(&self) -> bool {
+        self.completion.is_none() && !*self.cancel_tx.borrow()
+    }
+}
+
 #[derive(Clone)]
 enum Completion {
     Callback(DoneCallback, UserData),

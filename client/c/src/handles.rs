@@ -153,6 +153,29 @@ extern "C" fn tenfour_open_prefix(
     })
 }
 
+/// Copies from a mapped object without entering the runtime, which would take longer than a small
+/// copy. Returns `None` if the read needs an ordinary call, which also reports invalid arguments.
+fn try_read_mapped(
+    handle: &Handle<OpenObject>,
+    offset: u64,
+    (data, size): (DataPtr, usize),
+    call: &Handle<Call>,
+) -> Option<usize> {
+    let object = handle.clone_arc()?;
+    if call
+        .clone_arc()
+        .is_some_and(|call| !call.may_return_directly())
+    {
+        return None;
+    }
+    let _call_guard = object.client.register_call().ok()?;
+    let read = |destination: &mut [u8]| object.handle.try_read_at(offset, destination);
+    object
+        .client
+        .memory
+        .fill_host_memory(data.to_raw_slice(size).ok()?, read)?
+}
+
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_handle_read(
     handle: Handle<OpenObject>,
@@ -162,6 +185,12 @@ extern "C" fn tenfour_handle_read(
     count: OutPtr<usize>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
+    if let Some(length) = catch_panic_or(None, || {
+        try_read_mapped(&handle, offset, (data, size), &call)
+    }) {
+        count.set(|| length);
+        return ViewPtr::NULL;
+    }
     run_handle_call(&handle, &call, |client, handle| {
         let (destination, memory) = client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
         let is_staged = size < ZERO_COPY_BYTES_MIN && !memory.is_registered();

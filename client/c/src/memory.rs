@@ -197,6 +197,16 @@ fn address_range(slice: RawSlice) -> AddressRange {
     (start, start + slice.bytes)
 }
 
+/// Returns the reusable buffer that contains `slice`, and the slice's offset in it.
+fn find_buffer(
+    regions: &BTreeMap<AddressRange, RegisteredRegion>,
+    slice: RawSlice,
+) -> Option<(&Region, usize)> {
+    let (start, end) = address_range(slice);
+    let (bounds, buffer) = regions.range(..=(start, usize::MAX)).next_back()?;
+    (end <= bounds.1).then_some((&buffer.region, start - bounds.0))
+}
+
 impl MemoryTracker {
     /// Creates the tracker for a client.
     pub fn new(sdk: Client) -> Self {
@@ -250,14 +260,9 @@ impl MemoryTracker {
         slice: RawSlice,
         is_writable: bool,
     ) -> (Region, Range<usize>, BorrowedMemory) {
-        let (start, end) = address_range(slice);
         let regions = self.lock_regions();
-        let containing_buffer = regions
-            .range(..=(start, usize::MAX))
-            .next_back()
-            .filter(|(bounds, _)| end <= bounds.1);
-        if let Some((bounds, RegisteredRegion { region, .. })) = containing_buffer {
-            let (offset, (release_tx, release_rx)) = (start - bounds.0, watch::channel(()));
+        if let Some((region, offset)) = find_buffer(&regions, slice) {
+            let (release_tx, release_rx) = watch::channel(());
             let borrowed_memory = BorrowedMemory {
                 release_rx,
                 is_registered: true,
@@ -280,6 +285,21 @@ impl MemoryTracker {
                 release_flag: ReleaseFlag::default(),
             },
         )
+    }
+
+    /// Calls `fill` with the caller's memory, or returns `None` if that is GPU memory.
+    pub fn fill_host_memory<T>(
+        &self,
+        slice: RawSlice,
+        fill: impl FnOnce(&mut [u8]) -> T,
+    ) -> Option<T> {
+        if let Some((Region::Device(_), _)) = find_buffer(&self.lock_regions(), slice) {
+            return None;
+        }
+        // SAFETY: the header requires the memory to be valid, and not to be accessed, during the call.
+        Some(fill(unsafe {
+            std::slice::from_raw_parts_mut(slice.start.as_ptr(), slice.bytes)
+        }))
     }
 
     /// Lends memory to the SDK as the destination of an object read (GET).

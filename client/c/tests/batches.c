@@ -67,6 +67,16 @@ static void check_handles(tenfour_client *client, const char *mode) {
     assert(count == 0);
     FAILS(tenfour_handle_read(NULL, 0, into, 10, &count, NULL), TENFOUR_INVALID_ARGUMENT);
     FAILS(tenfour_handle_load(large, NULL), strcmp(mode, "mapped") ? TENFOUR_INVALID_REQUEST : 0);
+    tenfour_queue *queue = tenfour_queue_new();
+    tenfour_call *queued = tenfour_call_queued(queue, NULL), *cancelled = tenfour_call_new(NULL, NULL);
+    tenfour_error *error;
+    OK(tenfour_handle_read(large, 100, into, 10, &count, queued));
+    assert(tenfour_queue_next(queue, 60000, NULL, &error) && !error && count == 10 && !memcmp(into, data + 100, 10));
+    tenfour_call_cancel(cancelled);
+    FAILS(tenfour_handle_read(large, 0, into, 10, NULL, cancelled), TENFOUR_CANCELLED);
+    tenfour_call_free(cancelled);
+    tenfour_call_free(queued);
+    tenfour_queue_free(queue);
     tenfour_view *view;
     OK(tenfour_handle_view(large, 9, SIZE_MAX, &view, NULL));
 

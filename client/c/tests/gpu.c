@@ -105,6 +105,15 @@ int main(int count, char **arguments) {
     tenfour_object_free(object);
     HOLDS(!cuda.read(back, device, SIZE) && memcmp(back, host, SIZE) == 0);
 
+    /* A handle reads into GPU memory even if its object is mapped. Batches reject GPU memory. */
+    tenfour_handle *handle;
+    must(tenfour_open(client, BUCKET, "part", &(tenfour_open_options){.struct_size = sizeof(tenfour_open_options), .one_sided = true}, &handle, NULL));
+    must(tenfour_handle_read(handle, 7, device, 4000, NULL, NULL));
+    HOLDS(!cuda.read(back, device, 4000) && memcmp(back, host + 1007, 4000) == 0);
+    tenfour_handle_free(handle);
+    tenfour_batch *batch;
+    fails(tenfour_get_many(client, BUCKET, &(tenfour_get_item){.key = "part"}, 1, device, SIZE, &batch, NULL), TENFOUR_INVALID_ARGUMENT, "host memory");
+
     tenfour_buffer_free(buffer);
     HOLDS(!cuda.free(device));
     fails(tenfour_buffer_of_device(client, device, SIZE, &buffer), TENFOUR_INVALID_ARGUMENT, "was freed");

@@ -60,6 +60,7 @@ impl NativeHandle {
         if length <= INLINE_COPY_BYTES_MAX
             && let Some(view) = self.handle.try_view(offset..offset + length)
         {
+            core.record_copy(view.len());
             return Ok(PyBytes::new(py, &view).unbind());
         }
         let (bytes, memory) = PythonMemory::new_bytes(py, length as usize)?;
@@ -76,7 +77,16 @@ impl NativeHandle {
     /// Reads into the start of `buffer`, and returns the number of bytes read.
     fn read_into(&self, py: Python<'_>, offset: u64, buffer: &Bound<'_, PyAny>) -> PyResult<usize> {
         let core = self.core(py)?;
-        let destination = core.resolve_memory(py, Memory::from_writable_object(buffer)?)?;
+        let mut memory = Memory::from_writable_object(buffer)?;
+        if let Memory::Host(memory) = &mut memory
+            && let Some(destination) = memory.as_mut_slice()
+            && destination.len() as u64 <= INLINE_COPY_BYTES_MAX
+            && let Some(length) = self.handle.try_read_at(offset, destination)
+        {
+            core.record_copy(length);
+            return Ok(length);
+        }
+        let destination = core.resolve_memory(py, memory)?;
         core.wait_or_disconnect(py, || async {
             match destination {
                 ResolvedMemory::Host(memory) => {

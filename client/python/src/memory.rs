@@ -138,6 +138,14 @@ impl PythonMemory {
         Ok(memory)
     }
 
+    /// Returns the memory, or `None` if it is read-only.
+    pub fn as_mut_slice(&mut self) -> Option<&mut [u8]> {
+        // SAFETY: `_owner` keeps the memory in place. Access by other threads leaves the bytes
+        // unspecified, as in `writable_slice`.
+        self.is_writable
+            .then(|| unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) })
+    }
+
     /// Creates a zeroed `bytes` object, and returns it with its memory. The object must not be
     /// exposed to Python code before it is filled.
     pub fn new_bytes(py: Python<'_>, size: usize) -> PyResult<(Py<PyBytes>, Self)> {

@@ -172,6 +172,19 @@ class World:
 
 
 @check
+def handles_read_into_gpu_arrays_and_batches_reject_them(world):
+    data = random.Random(41).randbytes(5 << 20)
+    for client in world.clients.values():
+        client.put_object(BUCKET, "open", data)
+        with client.open(BUCKET, "open", one_sided=True) as handle:
+            for size in 100, len(data) - 16:
+                array = Array(world.gpu, bytes(size))
+                assert handle.read_into(16, array) == size and array.content() == data[16 : 16 + size]
+        raises(BufferError, client.get_many_into, BUCKET, ["open"], array)
+        raises(BufferError, client.put_many, BUCKET, {"open": array})
+
+
+@check
 def bytes_go_both_ways(world):
     for name, client in world.clients.items():
         for size in SIZES:
