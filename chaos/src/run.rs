@@ -254,7 +254,8 @@ async fn run_cluster(
         gateways: arguments.gateways,
         is_isolated: kinds.iter().any(|kind| kind.needs_namespaces()),
         cache: true,
-        lifecycle_day: None,
+        // Short days, so that gateways repack small objects during the run.
+        lifecycle_day: Some(Duration::from_secs(20)),
         encrypt: encrypts_objects(seed),
         backup_interval: BACKUP_INTERVAL,
         is_plaintext: false,
