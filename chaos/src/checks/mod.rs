@@ -4,6 +4,7 @@
 pub mod availability;
 pub mod convergence;
 pub mod disks;
+pub mod handles;
 pub mod health;
 pub mod intruders;
 pub mod listing;

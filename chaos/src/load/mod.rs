@@ -3,7 +3,6 @@
 pub mod direct;
 pub mod endpoint;
 pub mod expiry;
-pub mod handles;
 pub mod history;
 pub mod permissions;
 pub mod retrying;
