@@ -25,6 +25,12 @@ const OBJECT_BYTES: usize = 64 << 20;
 const OBJECT_COUNT: u64 = 4;
 /// Number of concurrent GETs in each client process.
 const GETS_IN_FLIGHT: u64 = 2;
+/// Reads of each stream before the measurement. They fault in the memory that the client shares
+/// with the servers.
+const WARM_UP_READS: u64 = 4;
+/// The model's cluster: its number of hosts, and the bytes per second of each host's port.
+const MODEL_HOSTS: f64 = 14.0;
+const MODEL_PORT_RATE: f64 = 400e9 / 8.0;
 const GIB: f64 = (1u64 << 30) as f64;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The runs of one round: name, index of the gateway, and number of client processes.
@@ -126,7 +132,9 @@ pub async fn run(
         let result = measure(&cluster, transport, &arguments).await;
         cluster.stop().await?;
         remove_data(&cluster.dir)?;
-        print_table(transport, &result?);
+        let totals = result?;
+        print_table(transport, &totals);
+        print_model(transport, &totals);
     }
     Ok(0)
 }
@@ -263,6 +271,31 @@ fn print_table(transport: &str, totals: &[Totals; 3]) {
     );
 }
 
+/// Prints what hosts with one node, one gateway and one port each would deliver to other hosts if
+/// only the ports limited them, and the cores that this takes at the measured CPU per byte.
+fn print_model(transport: &str, [proxied, direct, _]: &[Totals; 3]) {
+    println!(
+        "| model: {MODEL_HOSTS} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
+         cores per host | node | cores of all hosts |\n|---|---:|---:|---:|---:|"
+    );
+    // A byte for a gateway leaves its node's port too, unless both are on the same host.
+    let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOSTS;
+    for (name, run, port_crossings) in [
+        (RUNS[0].0, proxied, proxied_port_crossings),
+        (RUNS[1].0, direct, 1.0),
+    ] {
+        let host_rate = MODEL_PORT_RATE / port_crossings;
+        let [gateway, node] = [run.usage.gateway_cpu, run.usage.node_cpu]
+            .map(|cpu_seconds| cpu_seconds / run.bytes * host_rate);
+        println!(
+            "| {name} | {:.0} | {gateway:.1} | {node:.1} | {:.0} |",
+            MODEL_HOSTS * host_rate / 1e9,
+            MODEL_HOSTS * (gateway + node)
+        );
+    }
+    println!();
+}
+
 /// Returns the CPU time of a process's threads, from the scheduler's nanosecond counters.
 fn cpu_seconds(pid: u32) -> Result<f64> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
@@ -305,20 +338,23 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         result?;
         buffer.context("a read did not return its buffer")
     };
-    let mut buffers = Vec::new();
-    for number in 0..GETS_IN_FLIGHT {
-        let buffer = read(number, client.buffer(OBJECT_BYTES).await?).await?;
+    let (client, read) = (&client, &read);
+    let warm_ups = (0..GETS_IN_FLIGHT).map(|stream| async move {
+        let mut buffer = read(stream, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(
-            content(number).matches(0, &buffer),
+            content(stream).matches(0, &buffer),
             "a read returned wrong data"
         );
-        buffers.push(buffer);
-    }
+        for read_count in 1..WARM_UP_READS {
+            buffer = read(stream + read_count * GETS_IN_FLIGHT, buffer).await?;
+        }
+        Ok(buffer)
+    });
+    let buffers = try_join_all(warm_ups).await?;
     let wait_for_line = || tokio::task::spawn_blocking(|| std::io::stdin().lines().next());
     println!("ready");
     wait_for_line().await?;
     let deadline = Instant::now() + Duration::from_secs(arguments.seconds);
-    let read = &read;
     let streams = (0..)
         .zip(buffers)
         .map(|(stream, mut buffer): (u64, Buffer)| async move {

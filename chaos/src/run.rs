@@ -476,7 +476,13 @@ async fn run_workload(
         handle_report.failures.len()
     );
     violations.extend(handle_report.into_violations(!faults.is_empty()));
-    violations.extend(direct_reads.join_all().await.into_iter().flatten());
+    for report in direct_reads.join_all().await {
+        println!(
+            "direct reads: {} verified, {} cancelled",
+            report.direct_reads, report.cancelled_reads
+        );
+        violations.extend(report.violations);
+    }
     if let Err(error) = &restart_result {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }

@@ -180,7 +180,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         violations.extend(report.into_violations(!faults.is_empty()));
     }
     if let Some(direct_reads) = direct_reads {
-        violations.extend(direct_reads.await?);
+        violations.extend(direct_reads.await?.violations);
     }
     violations.extend(
         injection_errors

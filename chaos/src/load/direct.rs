@@ -39,7 +39,16 @@ pub struct DirectReader {
     /// Marked buffers, the one that was used longest ago first. They fill the client's pool, so a
     /// cancelled read's memory is the only memory that can be leased afterwards.
     buffers: VecDeque<Buffer>,
-    violations: Vec<Violation>,
+    report: DirectReport,
+}
+
+/// What a [`DirectReader`] has seen.
+#[derive(Default)]
+pub struct DirectReport {
+    /// Successful reads of which nodes delivered at least a part.
+    pub direct_reads: usize,
+    pub cancelled_reads: usize,
+    pub violations: Vec<Violation>,
 }
 
 impl DirectReader {
@@ -85,14 +94,14 @@ impl DirectReader {
             endpoint: endpoint.to_owned(),
             random: StdRng::seed_from_u64(seed),
             buffers,
-            violations: Vec::new(),
+            report: DirectReport::default(),
         })
     }
 
-    /// Reads random ranges until `deadline`, and returns the violations.
-    pub async fn run(mut self, deadline: Instant) -> Vec<Violation> {
+    /// Reads random ranges until `deadline`, or until the first violation.
+    pub async fn run(mut self, deadline: Instant) -> DirectReport {
         while Instant::now() < deadline
-            && self.violations.is_empty()
+            && self.report.violations.is_empty()
             && let Some(buffer) = self.buffers.pop_front()
         {
             self.check_marker(&buffer);
@@ -112,7 +121,7 @@ impl DirectReader {
         for buffer in std::mem::take(&mut self.buffers) {
             self.check_marker(&buffer);
         }
-        self.violations
+        self.report
     }
 
     /// Reads and verifies a range. Returns the buffer, unless the read was cancelled.
@@ -135,17 +144,21 @@ impl DirectReader {
         let read = self.client.get_object(BUCKET, &key, buffer, &options);
         let (buffer, result) = timeout(time_limit, read).await.ok()?;
         let buffer = buffer?;
+        let is_direct = result
+            .as_ref()
+            .is_ok_and(|got| got.served.fabric == "direct");
+        self.report.direct_reads += usize::from(is_direct);
         let (data, rest) = buffer.split_at(end - start);
         if result.is_ok_and(|got| {
             got.bytes != data.len() || !content(number).matches(start as u64, data)
         }) {
-            self.report(
+            self.add_violation(
                 "I3",
                 &format!("wrong data for bytes {start}..{end} of object {key}"),
             );
         }
         if !is_marked(rest) {
-            self.report(
+            self.add_violation(
                 "I3",
                 &format!("a read of {} bytes wrote past its range", data.len()),
             );
@@ -154,23 +167,24 @@ impl DirectReader {
     }
 
     async fn lease_released_buffer(&mut self) -> Option<Buffer> {
+        self.report.cancelled_reads += 1;
         let lease = timeout(READ_TIMEOUT, self.client.buffer(BUFFER_BYTES)).await;
         let buffer = lease.ok().and_then(Result::ok);
         if buffer.is_none() {
-            self.report("I9", "the buffer of a cancelled read was never released");
+            self.add_violation("I9", "the buffer of a cancelled read was never released");
         }
         buffer
     }
 
     fn check_marker(&mut self, buffer: &[u8]) {
         if !is_marked(buffer) {
-            self.report("I14", "a buffer was written to after its read had ended");
+            self.add_violation("I14", "a buffer was written to after its read had ended");
         }
     }
 
-    fn report(&mut self, invariant: &'static str, problem: &str) {
+    fn add_violation(&mut self, invariant: &'static str, problem: &str) {
         let text = format!("direct read through {}: {problem}", self.endpoint);
-        self.violations.push(Violation::new(invariant, text));
+        self.report.violations.push(Violation::new(invariant, text));
     }
 }
 
