@@ -1,22 +1,24 @@
-//! The tenfour fabric: registered memory, grants (a peer's permission to access a memory range),
-//! connections and one-sided operations.
+//! The tenfour fabric, the transport layer that moves data between processes. It provides
+//! registered memory, grants (a peer's permission to access a memory range), connections and
+//! one-sided operations.
 //!
 //! Start at `domain` and `connection` for the API, and at `engine` for its semantics.
 //!
-//! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of its
-//! providers. A [`Connection`] behaves like an RC queue pair. Operations execute in the order they
-//! were posted. The responder checks every access against the grants of that connection (key, exact
-//! range, one right, expiry). The first failed operation moves both ends into the error state, and
-//! all other operations are flushed. An operation owns its memory until it completes: dropping a
-//! future stops waiting, but never cancels a transfer.
+//! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of the
+//! domain's providers (transports). A [`Connection`] behaves like an RC queue pair. Operations
+//! execute in the order they were posted. The end that owns the memory checks every access against
+//! the grants of that connection: the key, the range, the access right and the expiry time. The
+//! first failed operation moves both ends into the error state, and all other operations are
+//! flushed. An operation owns its memory until it completes: dropping a future stops waiting, but
+//! never cancels a transfer.
 //!
-//! Three providers share one engine and one conformance suite (`tests/rdma/conformance.rs`): `shm`
-//! for processes on one host, `verbs` for RDMA devices (cargo feature `verbs`), and `tcp` for
-//! everything else. Each provider's module documents its wire format, and what it can and cannot
-//! enforce.
+//! Three providers share the code that executes operations (`engine`), and one conformance suite
+//! (`tests/rdma/conformance.rs`): `shm` for processes on one host, `verbs` for RDMA devices (cargo
+//! feature `verbs`), and `tcp` for everything else. Each provider's module documents its wire
+//! format, and what it can and cannot enforce.
 //!
-//! A [`ForeignDomain`] is separate: its queue pairs are connected manually, to clients that do not
-//! speak the fabric protocol.
+//! A [`ForeignDomain`] serves third-party clients, which do not speak the fabric protocol. Its
+//! queue pairs are connected without the RDMA connection manager.
 //!
 //! This crate knows nothing about objects, shards or S3, and leaves all retries to the caller.
 

@@ -68,9 +68,9 @@ pub struct UpArguments {
     /// Erasure encoder: auto, cpu, gpu, or the name of a CPU encoder.
     #[arg(long, value_name = "CODEC", default_value = "auto")]
     pub codec: String,
-    /// Size of each gateway's cache for frequently read object data; 0 disables it, and `auto` is an
-    /// eighth of the memory of the machine or cgroup. Memory is taken as the cache fills [default:
-    /// `auto`, divided among the gateways].
+    /// Size of each gateway's cache for frequently read object data; 0 disables it, and `auto` is
+    /// an eighth of the memory of the machine or cgroup. Memory is allocated as the cache fills
+    /// [default: `auto`, divided among the gateways].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_cache_size)]
     pub cache: Option<ByteSize>,
     /// Access key of a new cluster's root user; generated if omitted.
@@ -140,11 +140,14 @@ impl UpArguments {
         if let Some(size) = self.cache {
             return Ok(size);
         }
-        let total = tenfour_daemon::config::parse_cache_size("auto").map_err(anyhow::Error::msg)?;
-        Ok(ByteSize::mib((total.0 >> 20) / u64::from(self.gateways)))
+        let total_cache_size =
+            tenfour_daemon::config::parse_cache_size("auto").map_err(anyhow::Error::msg)?;
+        Ok(ByteSize::mib(
+            (total_cache_size.0 >> 20) / u64::from(self.gateways),
+        ))
     }
 
-    fn options(&self) -> Result<ClusterOptions> {
+    fn cluster_options(&self) -> Result<ClusterOptions> {
         Ok(ClusterOptions {
             s3_address: self.s3,
             console: self.console_listen.unwrap_or(ConsoleListen::Auto),
@@ -169,7 +172,7 @@ impl UpArguments {
             encrypt: self.encrypt,
             sse_c_without_tls: self.sse_c_without_tls,
             sigv2: self.sigv2.clone(),
-            events: self.event_targets()?,
+            events: self.read_event_targets()?,
             kms: self
                 .kms
                 .as_deref()
@@ -190,7 +193,7 @@ impl UpArguments {
     }
 
     /// Reads and validates the event targets. Paths are made absolute for the gateway processes.
-    fn event_targets(&self) -> Result<Vec<EventsSection>> {
+    fn read_event_targets(&self) -> Result<Vec<EventsSection>> {
         let Some(file) = &self.events else {
             return Ok(Vec::new());
         };
@@ -242,7 +245,8 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
         "starting a cluster in {} …",
         arguments.data.display()
     ));
-    let mut cluster = LocalCluster::start(&arguments.data, arguments.options()?, true).await?;
+    let mut cluster =
+        LocalCluster::start(&arguments.data, arguments.cluster_options()?, true).await?;
     print_welcome(&cluster);
     tokio::select! {
         signal_result = shutdown_signal(arguments.end_with_stdin) => signal_result?,
@@ -315,7 +319,7 @@ mod tests {
                 .map_err(|error| error.to_string())?;
             command
                 .arguments
-                .options()
+                .cluster_options()
                 .map(|options| options.domain)
                 .map_err(|error| error.to_string())
         };

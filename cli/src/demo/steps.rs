@@ -29,10 +29,10 @@ use tokio::process::Command;
 /// Number of nodes to kill: the maximum that the 10+4 code tolerates.
 const NODES_TO_KILL: usize = 4;
 /// Timeout for each wait in the demo.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of objects written concurrently.
-const CONCURRENCY: usize = 16;
-const SMALL_BYTES_MAX: u64 = 64 << 10;
+const UPLOAD_CONCURRENCY: usize = 16;
+const SMALL_OBJECT_BYTES_MAX: u64 = 64 << 10;
 const BUCKET: &str = "demo";
 
 /// Runs all steps and returns the number of failed checks.
@@ -41,7 +41,7 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
     let mut demo = Demo::start(arguments, seed, dir).await?;
     let outcome = demo.run_steps(arguments).await;
     if let Err(error) = &outcome {
-        demo.record("the demo runs to completion", false, format!("{error:#}"));
+        demo.record_check("the demo runs to completion", false, format!("{error:#}"));
     }
     let Demo {
         cluster,
@@ -140,7 +140,7 @@ impl<'a> Demo<'a> {
             results: Vec::new(),
         };
         let process_count = demo.cluster.pids().len();
-        demo.record(
+        demo.record_check(
             "the cluster is running",
             process_count == 18,
             format!(
@@ -153,7 +153,7 @@ impl<'a> Demo<'a> {
 
     async fn run_steps(&mut self, arguments: &DemoArguments) -> Result<()> {
         self.cluster
-            .wait_for_all_disks_in_service(STEP_TIMEOUT.scaled())
+            .wait_for_all_disks_in_service(WAIT_TIMEOUT.scaled())
             .await?;
         self.object_list.client()?.create_bucket().await?;
         let data_size = DataSize::from_arguments(arguments);
@@ -168,9 +168,9 @@ impl<'a> Demo<'a> {
         };
         self.store_objects("objects stored", objects.clone())
             .await?;
-        self.wait_for_placement().await?;
-        let initial_stripes = self
-            .check_stripe_widths("every stripe has all its shards", &BTreeSet::new())
+        self.wait_for_shards_on_assigned_nodes().await?;
+        let initial_stripe_ids = self
+            .check_stripes_have_all_shards("every stripe has all its shards", &BTreeSet::new())
             .await?;
 
         let killed_node_indexes = self.kill_nodes().await?;
@@ -187,8 +187,11 @@ impl<'a> Demo<'a> {
             objects_written_during_outage.clone(),
         )
         .await?;
-        self.check_stripe_widths("each new stripe has all its shards", &initial_stripes)
-            .await?;
+        self.check_stripes_have_all_shards(
+            "each new stripe has all its shards",
+            &initial_stripe_ids,
+        )
+        .await?;
         self.read_back(
             "new objects read back with 4 nodes dead",
             &objects_written_during_outage,
@@ -199,22 +202,25 @@ impl<'a> Demo<'a> {
         for node_index in killed_node_indexes {
             if let Some(node) = self.cluster.nodes.get(node_index) {
                 node.start().await;
-                node.wait_ready(STEP_TIMEOUT.scaled()).await?;
+                node.wait_ready(WAIT_TIMEOUT.scaled()).await?;
             }
         }
         let started_at = Instant::now();
         let recovery_result = self
             .cluster
-            .wait_for_all_disks_in_service(STEP_TIMEOUT.scaled())
+            .wait_for_all_disks_in_service(WAIT_TIMEOUT.scaled())
             .await;
-        self.record(
-            "the nodes restart, all placement groups at full width",
+        self.record_check(
+            "the nodes restart, and all disks return to service",
             recovery_result.is_ok(),
             format!("{:.1} s", started_at.elapsed().as_secs_f64()),
         );
-        self.wait_for_nodes().await;
-        self.check_stripe_widths("every stripe has all its shards again", &BTreeSet::new())
-            .await?;
+        self.wait_for_gateway_to_reconnect().await;
+        self.check_stripes_have_all_shards(
+            "every stripe has all its shards again",
+            &BTreeSet::new(),
+        )
+        .await?;
         self.read_back(
             "all objects read back after the restart",
             &[objects, objects_written_during_outage].concat(),
@@ -230,7 +236,7 @@ impl<'a> Demo<'a> {
         small_object_count: u64,
     ) -> Vec<StoredObject> {
         let small_object_sizes = (0..small_object_count)
-            .map(|_| self.rng.random_range(1..=SMALL_BYTES_MAX))
+            .map(|_| self.rng.random_range(1..=SMALL_OBJECT_BYTES_MAX))
             .collect::<Vec<_>>();
         let small_object_keys =
             (0..small_object_count).map(|number| format!("{prefix}/small/{number:04}"));
@@ -257,13 +263,13 @@ impl<'a> Demo<'a> {
         let client = self.object_list.client()?;
         let mut upload_tasks = tokio::task::JoinSet::new();
         for object in objects.clone() {
-            if upload_tasks.len() >= CONCURRENCY {
+            if upload_tasks.len() >= UPLOAD_CONCURRENCY {
                 upload_tasks.join_next().await.transpose()?.transpose()?;
                 bar.inc(1);
             }
             let client = client.clone();
             upload_tasks.spawn(async move {
-                put(&client, &object)
+                put_object(&client, &object)
                     .await
                     .with_context(|| format!("object {:?}", object.key))
             });
@@ -281,13 +287,13 @@ impl<'a> Demo<'a> {
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
         self.object_list.objects.extend(objects);
-        self.record(label, true, detail);
+        self.record_check(label, true, detail);
         Ok(())
     }
 
-    /// Verifies every shard of the stripes that are not in `skipped_stripes`, and returns the ids
-    /// of the verified stripes.
-    async fn check_stripe_widths(
+    /// Verifies every shard of every stripe except those in `skipped_stripes`. Returns the ids of
+    /// the stripes that it checked.
+    async fn check_stripes_have_all_shards(
         &mut self,
         label: &str,
         skipped_stripes: &BTreeSet<StripeId>,
@@ -296,15 +302,15 @@ impl<'a> Demo<'a> {
         stripe_rows.retain(|row| !skipped_stripes.contains(&row.id));
         let WidthSummary {
             stripes,
-            full_width_stripes: full,
+            full_width_stripes: full_stripe_count,
             max_missing,
         } = verify_widths(&self.gateway, &stripe_rows).await?;
-        let passed = stripes > 0 && full == stripes;
-        self.record(
+        let passed = stripes > 0 && full_stripe_count == stripes;
+        self.record_check(
             label,
             passed,
             format!(
-                "{full} of {stripes} stripes; the most degraded is missing {max_missing} shards"
+                "{full_stripe_count} of {stripes} stripes; the most degraded is missing {max_missing} shards"
             ),
         );
         Ok(stripe_rows.iter().map(|row| row.id).collect())
@@ -313,8 +319,8 @@ impl<'a> Demo<'a> {
     /// Waits until every shard is on its assigned node. If a node is too slow to store a shard, a
     /// substitute node holds the shard until repair moves it. The substitute then has two shards of
     /// one stripe, so killing that node would lose both.
-    async fn wait_for_placement(&self) -> Result<()> {
-        let deadline = Instant::now() + STEP_TIMEOUT.scaled();
+    async fn wait_for_shards_on_assigned_nodes(&self) -> Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         loop {
             let stripe_rows = all_stripes(self.cluster.metadata()).await?;
             let misplaced_count = stripe_rows
@@ -335,8 +341,8 @@ impl<'a> Demo<'a> {
     }
 
     /// Waits until this process's gateway has reconnected to the restarted nodes.
-    async fn wait_for_nodes(&self) {
-        let deadline = Instant::now() + STEP_TIMEOUT.scaled();
+    async fn wait_for_gateway_to_reconnect(&self) {
+        let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         while self.gateway.responsive_node_count() < self.cluster.nodes.len()
             && Instant::now() < deadline
         {
@@ -366,7 +372,7 @@ impl<'a> Demo<'a> {
             killed_node_labels.push(format!("{} ({pid})", node.name));
         }
         let detail = format!("dead: {}", killed_node_labels.join(", "));
-        self.record(
+        self.record_check(
             "4 of 14 nodes killed by SIGKILL",
             killed_node_labels.len() == NODES_TO_KILL,
             detail,
@@ -412,7 +418,7 @@ impl<'a> Demo<'a> {
             ByteSize(total_bytes),
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
-        self.record(label, output.status.success(), detail);
+        self.record_check(label, output.status.success(), detail);
         Ok(())
     }
 
@@ -428,7 +434,7 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    fn record(&mut self, label: &str, passed: bool, detail: String) {
+    fn record_check(&mut self, label: &str, passed: bool, detail: String) {
         println!("{} {label}: {detail}", if passed { '✔' } else { '✘' });
         self.results.push(CheckResult {
             label: label.to_owned(),
@@ -452,7 +458,7 @@ fn objects_from_files(files: &[std::path::PathBuf]) -> Result<Vec<StoredObject>>
     files.iter().enumerate().map(to_object).collect()
 }
 
-async fn put(client: &S3, object: &StoredObject) -> Result<()> {
+async fn put_object(client: &S3, object: &StoredObject) -> Result<()> {
     let body = match &object.content {
         Content::Pattern { seed, len } => Body::from(Pattern::new(*seed, *len)),
         Content::File(path) => Body::file(path)?,

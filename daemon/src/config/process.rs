@@ -61,8 +61,8 @@ pub struct NodeFile {
     /// Limit on compaction per disk, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::compact_bandwidth")]
     pub compact_bandwidth: ByteSize,
-    /// Period in hours within which every shard is scrubbed. With 0, only `tenfour admin scrub`
-    /// starts a scrub.
+    /// Length of a scrub cycle, in hours. Each cycle checks every shard once. With 0, only `tenfour
+    /// admin scrub` starts a scrub.
     #[serde(default = "defaults::scrub_cycle")]
     pub scrub_cycle_hours: u64,
     /// Limit on scrub reads per disk, in bytes per second; 0 for unlimited.
@@ -100,8 +100,9 @@ pub struct DiskSection {
     /// The disk id, unique in the cluster and never reused; 0 lets the node choose it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub id: u32,
-    /// Whether `id` is only the first choice for a new disk. The id in the directory's superblock
-    /// takes precedence, and a disk that replaces a lost one gets an unused id.
+    /// Whether the node may use an id other than `id`. If set, `id` is only the preferred id for a
+    /// new disk: an existing disk keeps the id in its superblock, and a disk that replaces a lost
+    /// one gets an unused id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub automatic_id: bool,
     /// The data directory, on a dedicated file system in production.
@@ -116,7 +117,7 @@ pub struct DiskSection {
     pub capacity: Option<ByteSize>,
     /// Whether an empty directory means that the disk was lost. If set, the node immediately
     /// reinitializes such a directory as a new disk, with an id assigned by the metadata service.
-    /// Unsafe if the directory could be an unmounted mount point.
+    /// Do not set this if the directory could be empty because its disk is not mounted.
     #[serde(default)]
     pub replace_lost: bool,
 }
@@ -141,7 +142,7 @@ impl DiskSection {
     }
 }
 
-/// Parses a disk's capacity, rejecting one so small that its unit must have been forgotten.
+/// Parses a disk's capacity. Rejects values below 1 MB, which most likely lack a unit.
 pub fn parse_capacity(text: &str) -> anyhow::Result<ByteSize> {
     reject_missing_unit(text.parse()?).map_err(anyhow::Error::msg)
 }
@@ -182,8 +183,8 @@ pub struct MetaFile {
     /// (group 0).
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
-    /// Whether this replica may bootstrap the cluster. Set it on exactly one replica. Once a
-    /// cluster exists, bootstrapping is rejected.
+    /// Whether this replica may bootstrap the cluster. Set this option on exactly one replica. Once
+    /// a cluster exists, bootstrapping is rejected.
     #[serde(default)]
     pub bootstrap: bool,
     /// Whether the replica rejoins automatically under a new id if its data is lost or damaged.
@@ -207,7 +208,7 @@ pub struct MetaFile {
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
     /// Size of the archive of Raft log entries, from which lagging replicas catch up; 0 disables
-    /// it. The archive reaches this size only if disk space permits.
+    /// it. The archive stays smaller if disk space is low.
     #[serde(default = "defaults::log_archive")]
     pub log_archive: ByteSize,
     /// File with the root user's keys (`access_key`, `secret_key`), used at bootstrap.
@@ -252,8 +253,8 @@ pub struct GatewayFile {
     #[serde(default = "defaults::token_memory")]
     pub rdma_token_memory: ByteSize,
     /// Address of the RDMA device that transfers the bodies of HTTP requests with
-    /// `x-amz-rdma-token`. Defaults to the first device address in `rdma_listen`, or else the first
-    /// device.
+    /// `x-amz-rdma-token`. Defaults to the first RDMA device address in `rdma_listen` or, if there
+    /// is none, to the host's first RDMA device.
     pub rdma_address: Option<String>,
     /// Dynamically Connected (DC) transport key for cuObject clients. Must match the clients'
     /// `rdma_dc_key`, and has the same default.
@@ -262,7 +263,7 @@ pub struct GatewayFile {
     /// the `tcp` transport.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_encryption: WireEncryption,
-    /// Let RDMA clients on other hosts protect data with a CRC in place of BLAKE3. That costs less
+    /// Let RDMA clients on other hosts protect data with a CRC in place of BLAKE3. A CRC costs less
     /// CPU time, and detects corruption but not tampering.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_trusted_network: bool,
@@ -313,12 +314,12 @@ pub struct GatewayFile {
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
     /// Path of a Unix socket that serves the gateway's counters; disabled by default. Only the user
-    /// that owns the socket can read them.
+    /// that owns the socket can read the counters.
     pub counters: Option<PathBuf>,
     /// Address of the unauthenticated Prometheus endpoint, `/metrics`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<HostPort>,
-    /// Maximum number of buckets with per-bucket metrics; 0 disables them.
+    /// Maximum number of buckets with per-bucket metrics; 0 disables per-bucket metrics.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics_buckets: usize,
     /// Log filter with the syntax of `TENFOUR_LOG`, which it overrides. Reloaded on SIGHUP.
@@ -344,8 +345,8 @@ pub struct GatewayFile {
     /// same on all gateways.
     #[serde(default)]
     pub encrypt: bool,
-    /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them. For
-    /// tests, or behind a TLS-terminating proxy.
+    /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them. Use this
+    /// only in tests, or behind a TLS-terminating proxy.
     #[serde(default)]
     pub sse_c_without_tls: bool,
     /// `off`, `presigned` or `on`: which requests may use Signature Version 2.
@@ -366,8 +367,8 @@ pub struct GatewayFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxies: Option<ProxiesSection>,
     /// File with the master keys that wrap the cluster's encryption keys, one per line as 64
-    /// hexadecimal digits. If unset, they come from the systemd credential `tenfour-master-key` or
-    /// from `TENFOUR_MASTER_KEY`.
+    /// hexadecimal digits. If unset, the master keys come from the systemd credential
+    /// `tenfour-master-key` or from `TENFOUR_MASTER_KEY`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_key_file: Option<PathBuf>,
     /// Interval at which buffered S3 server access logs are written to their target buckets.
@@ -390,7 +391,7 @@ pub trait LogOptions {
     fn log_format(&self) -> Option<LogFormat>;
 }
 
-macro_rules! log_options {
+macro_rules! impl_log_options {
     ($($file:ident)*) => {$(
         impl LogOptions for $file {
             fn log_level(&self) -> Option<&str> {
@@ -403,7 +404,7 @@ macro_rules! log_options {
     )*};
 }
 
-log_options!(MetaFile NodeFile GatewayFile);
+impl_log_options!(MetaFile NodeFile GatewayFile);
 
 #[cfg(test)]
 mod tests {
@@ -450,17 +451,17 @@ mod tests {
         let error = toml::from_str::<GatewayFile>(&scaled_text.replace("20.0", "0.0"))
             .expect_err("a timeout scale of 0 is invalid");
         assert!(error.to_string().contains("timeout scale 0"), "{error}");
-        let with_service_level = |service_level: u8| {
+        let text_with_service_level = |service_level: u8| {
             format!("{text}rdma_traffic_class = 96\nrdma_service_level = {service_level}\n")
         };
-        let cluster = toml::from_str::<GatewayFile>(&with_service_level(3))
+        let cluster = toml::from_str::<GatewayFile>(&text_with_service_level(3))
             .expect("the configuration should parse")
             .cluster;
         assert_eq!(
             (cluster.rdma_traffic_class, cluster.rdma_service_level),
             (Some(96), Some(3))
         );
-        let error = toml::from_str::<GatewayFile>(&with_service_level(16))
+        let error = toml::from_str::<GatewayFile>(&text_with_service_level(16))
             .expect_err("service level 16 is out of range");
         assert!(error.to_string().contains("between 0 and 15"), "{error}");
         assert_eq!(file.cluster.wire_encryption, WireEncryption::Auto);

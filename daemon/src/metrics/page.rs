@@ -85,7 +85,7 @@ impl MetricsPage {
         self.add_gauge("health_state", help, f64::from(state as u8));
     }
 
-    /// Adds all metrics that derive from the health model.
+    /// Adds all metrics that are computed from the cluster's `Health`.
     pub fn add_health(&mut self, health: &Health) {
         self.add_health_state(Verdict::new(health).state);
         self.add_nodes(&health.status, &health.effective_map);
@@ -136,7 +136,7 @@ impl MetricsPage {
 
     /// Adds the backlog metrics of each event target.
     fn add_events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
-        let series = |read_field: fn(&Backlog) -> f64| {
+        let samples_of = |read_field: fn(&Backlog) -> f64| {
             backlogs.iter().map(move |(target, backlog)| {
                 (vec![("target", target.clone())], read_field(backlog))
             })
@@ -144,20 +144,20 @@ impl MetricsPage {
         self.add_gauges(
             "events_waiting",
             "Events waiting for delivery to a target",
-            series(|backlog| backlog.pending as f64),
+            samples_of(|backlog| backlog.pending as f64),
         );
         let help =
             "Events dropped because the target's backlog was full or the target rejected them";
         self.add_counters(
             "events_dropped",
             help,
-            series(|backlog| backlog.dropped as f64),
+            samples_of(|backlog| backlog.dropped as f64),
         );
         let help = "1 while delivery to a target is failing; `tenfour status` shows the error";
         self.add_gauges(
             "event_target_failing",
             help,
-            series(|backlog| f64::from(u8::from(!backlog.error.is_empty()))),
+            samples_of(|backlog| f64::from(u8::from(!backlog.error.is_empty()))),
         );
     }
 
@@ -198,7 +198,7 @@ impl MetricsPage {
 
     /// Adds the usage and quotas of each bucket.
     pub fn add_buckets(&mut self, buckets: &[BucketUsageReport]) {
-        let series = |read_field: fn(&BucketUsageReport) -> Option<u64>| {
+        let samples_of = |read_field: fn(&BucketUsageReport) -> Option<u64>| {
             let to_sample = |usage: &BucketUsageReport| {
                 Some((
                     vec![("bucket", usage.bucket.name.to_string())],
@@ -211,31 +211,31 @@ impl MetricsPage {
         self.add_gauges(
             "bucket_objects",
             help,
-            series(|usage| Some(usage.usage.objects)),
+            samples_of(|usage| Some(usage.usage.objects)),
         );
         let help =
             "Bytes in the bucket, including all versions and the parts of incomplete uploads";
         self.add_gauges(
             "bucket_bytes",
             help,
-            series(|usage| Some(usage.usage.bytes)),
+            samples_of(|usage| Some(usage.usage.bytes)),
         );
         let help = "The bucket's object quota, if it has one";
         self.add_gauges(
             "bucket_quota_objects",
             help,
-            series(|usage| usage.quota.objects),
+            samples_of(|usage| usage.quota.objects),
         );
         let help = "The bucket's byte quota, if it has one";
         self.add_gauges(
             "bucket_quota_bytes",
             help,
-            series(|usage| usage.quota.bytes),
+            samples_of(|usage| usage.quota.bytes),
         );
     }
 
-    /// Adds how long full memtables have been waiting for a flush, for each metadata replica and
-    /// group.
+    /// Adds a gauge for each metadata replica and group: the time for which full memtables have
+    /// been waiting to be flushed.
     pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
             let labels = vec![
@@ -312,43 +312,44 @@ impl MetricsPage {
     }
 
     fn add_nodes(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
-        let node_series = || {
+        let labelled_nodes = || {
             effective_map
                 .nodes
                 .iter()
                 .map(|(id, node)| (vec![("node", id.0.to_string())], id, node))
         };
-        let up_flags = node_series().map(|(mut labels, _, node)| {
+        let up_flags = labelled_nodes().map(|(mut labels, _, node)| {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
         });
         self.add_gauges("node_up", "1 if the node is up", up_flags);
-        let heartbeat_ages = node_series()
+        let heartbeat_ages = labelled_nodes()
             .filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
         self.add_gauges(
             "node_silent_seconds",
             "Time since the node's last heartbeat",
             heartbeat_ages,
         );
-        let repair_series =
-            || node_series().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
+        let labelled_repair_progress = || {
+            labelled_nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)))
+        };
         let shards_left =
-            repair_series().map(|(labels, repair)| (labels, repair.shards_left as f64));
+            labelled_repair_progress().map(|(labels, repair)| (labels, repair.shards_left as f64));
         self.add_gauges(
             "repair_shards_left",
             "Shards that the node still has to find or rebuild",
             shards_left,
         );
-        let rebuilt_bytes =
-            repair_series().map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
+        let rebuilt_bytes = labelled_repair_progress()
+            .map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
         self.add_counters(
             "repair_rebuilt_bytes",
             "Bytes of shards rebuilt since the node started",
             rebuilt_bytes,
         );
-        let scrub_series =
-            node_series().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
-        let bad_shards = scrub_series.map(|(labels, scrub)| {
+        let labelled_scrub_progress =
+            labelled_nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
+        let bad_shards = labelled_scrub_progress.map(|(labels, scrub)| {
             (
                 labels,
                 (scrub.damaged + scrub.unreadable + scrub.missing) as f64,
@@ -362,7 +363,7 @@ impl MetricsPage {
     }
 
     fn add_disk_usage(&mut self, status: &ClusterStatus) {
-        let disk_series = || {
+        let labelled_disks = || {
             let node_disks = status.disks.iter();
             node_disks
                 .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
@@ -377,7 +378,7 @@ impl MetricsPage {
                 })
         };
         let health_flags =
-            disk_series().map(|(labels, disk)| (labels, f64::from(u8::from(disk.healthy))));
+            labelled_disks().map(|(labels, disk)| (labels, f64::from(u8::from(disk.healthy))));
         self.add_gauges(
             "target_healthy",
             "1 if the disk is in service",
@@ -390,19 +391,19 @@ impl MetricsPage {
                 .flatten()
                 .any(|disk| disk.is_opening && disk.disk == disk_id)
         };
-        let opening_flags = disk_series()
+        let opening_flags = labelled_disks()
             .map(|(labels, disk)| (labels, f64::from(u8::from(is_opening(disk.disk)))));
         let help =
             "1 while the disk is opening or rebuilding its index; it returns to service afterwards";
         self.add_gauges("target_late", help, opening_flags);
-        let used_bytes = disk_series().map(|(labels, disk)| (labels, disk.used_bytes as f64));
+        let used_bytes = labelled_disks().map(|(labels, disk)| (labels, disk.used_bytes as f64));
         self.add_gauges(
             "target_used_bytes",
             "Bytes used by shards on the disk",
             used_bytes,
         );
         let capacity_bytes =
-            disk_series().map(|(labels, disk)| (labels, disk.capacity_bytes as f64));
+            labelled_disks().map(|(labels, disk)| (labels, disk.capacity_bytes as f64));
         self.add_gauges(
             "target_capacity_bytes",
             "Capacity of the disk for shards, in bytes",

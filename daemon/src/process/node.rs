@@ -35,10 +35,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 /// File descriptors needed per disk: 64 for segments, 64 for index files, and a few for journals
 /// and other files.
 pub const DESCRIPTORS_PER_DISK: usize = 150;
-/// How often an idle node checks whether it was marked out or returned to service.
-const OUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that is still opening its disks after this long starts sending heartbeats. The delay
-/// ensures that a crash-looping node sends none, and is marked down.
+/// How often a node that is not serving checks whether it was marked out or returned to service.
+const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A node that is still opening its disks after this long starts sending heartbeats. Because of the
+/// delay, a crash-looping node sends no heartbeats, and is therefore marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Runs the node until shutdown or a fatal error.
@@ -47,10 +47,10 @@ const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 /// does not restart it. The node resumes when an operator returns it to service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, file) = arguments.read_config_file::<NodeFile>()?;
-    let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
+    let (readiness, ready_address) = (Readiness::new(), file.ready_listen.clone());
     tokio::select! {
         biased;
-        Err(error) = readiness.serve(address.as_ref()) => Err(error),
+        Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
         result = run_node(arguments, path, file, &readiness) => result,
     }
 }
@@ -110,7 +110,7 @@ async fn run_node(
         if !is_out(&map, id) {
             match serve(&file, &metadata, &map, readiness, shutdown.as_mut()).await? {
                 StopReason::Shutdown => return Ok(()),
-                StopReason::MarkedOut | StopReason::DiskAppeared => continue,
+                StopReason::MarkedOut | StopReason::NoDiskAvailable => continue,
             }
         }
         tracing::error!("{}", NotReadyReason::MarkedOut(id.0));
@@ -127,9 +127,9 @@ async fn run_node(
 enum StopReason {
     Shutdown,
     MarkedOut,
-    /// None of the node's disks was available. The caller must start the node again. That start
-    /// waits for a disk if there is still none.
-    DiskAppeared,
+    /// None of the node's disks was available. The caller must call `start` again, which waits for
+    /// a disk if none has appeared.
+    NoDiskAvailable,
 }
 
 /// Serves until shutdown is requested, the node is marked out, or a fatal error occurs.
@@ -141,12 +141,12 @@ async fn serve(
     mut shutdown: Pin<&mut impl Future<Output = Result<()>>>,
 ) -> Result<StopReason> {
     readiness.set(Err(NotReadyReason::OpeningDisks));
-    let start_result = tokio::select! {
+    let started_node = tokio::select! {
         shutdown_result = shutdown.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
-        started = start(file, metadata, map) => started?,
+        result = start(file, metadata, map) => result?,
     };
-    let Some(mut running_node) = start_result else {
-        return Ok(StopReason::DiskAppeared);
+    let Some(mut running_node) = started_node else {
+        return Ok(StopReason::NoDiskAvailable);
     };
     let node = &running_node.node;
     let tasks = BackgroundTasks {
@@ -199,13 +199,13 @@ async fn start<'a>(
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
     let (disk_configs, missing_disk_timeout) = (config.disks.clone(), config.missing_disk_timeout);
-    let to_offline_disk = |disk: &DiskConfig| OfflineDisk {
+    let to_opening_disk = |disk: &DiskConfig| OfflineDisk {
         disk: disk.id,
         dir: disk.dir.display().to_string(),
         is_opening: true,
         reason: "opening".to_owned(),
     };
-    let offline_disks = disk_configs.iter().map(to_offline_disk).collect();
+    let offline_disks = disk_configs.iter().map(to_opening_disk).collect();
     let heartbeat_template = Heartbeat {
         node: id,
         epoch,
@@ -277,13 +277,13 @@ async fn heartbeat_until<T, B: Future>(
         interval_at(Instant::now() + initial_delay, heartbeat_interval),
     );
     loop {
-        let send_next = async {
+        let send_next_heartbeat = async {
             ticks.tick().await;
             send_heartbeat().await
         };
         tokio::select! {
             result = &mut work => return result,
-            _ = send_next => {}
+            _ = send_next_heartbeat => {}
         }
     }
 }
@@ -342,10 +342,11 @@ fn is_out(map: &ClusterMap, node_id: NodeId) -> bool {
         .is_some_and(|node| node.state == NodeState::Out)
 }
 
-/// Resolves when the cluster map shows the node as out (if `expect_out` is set) or as not out.
+/// Waits until the node is marked out or, if `expect_out` is false, until it is no longer marked
+/// out.
 async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, expect_out: bool) {
     while is_out(&metadata.map(), node_id) != expect_out {
-        sleep(OUT_POLL_INTERVAL.scaled()).await;
+        sleep(OUT_STATE_POLL_INTERVAL.scaled()).await;
     }
 }
 
@@ -431,8 +432,9 @@ fn advertised_endpoints(
     Ok(endpoints)
 }
 
-/// Fails if there is an `unknown_disk`: one that has served this cluster, but that the metadata
-/// service does not know. This means that the metadata was lost and bootstrapped again, empty.
+/// Fails if `unknown_disk` is set. It names a disk that has served this cluster but is unknown to
+/// the metadata service. Such a disk shows that the metadata was lost, and that an empty metadata
+/// service was bootstrapped.
 fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
     let Some(disk_id) = unknown_disk else {
         return Ok(());
@@ -478,13 +480,13 @@ async fn heartbeat_loop(
             _ = ticks.tick() => {}
             Ok(()) = poisoned_disks.changed() => {}
             Ok(()) = open_disks.changed() => {
-                // A failed query can be ignored, because no data is at risk. A disk that was in use
-                // before this metadata service was bootstrapped never collects garbage based on the
-                // service's responses.
+                // A failed query can be ignored, because no data is at risk. Garbage collection
+                // never trusts a metadata service that was bootstrapped after the disk came into
+                // use.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
-                true => return Ok(StopReason::DiskAppeared),
+                true => return Ok(StopReason::NoDiskAvailable),
                 false => return Err(error).context("the node cannot continue"),
             },
         }
@@ -527,8 +529,8 @@ async fn heartbeat_loop(
         }
         node.set_map(&map);
         node.set_feature_level(metadata.level());
-        // Once ready, a node stays ready during later repairs, so that they do not hold up a
-        // rolling restart.
+        // Once ready, a node stays ready during later repairs, so that those repairs do not hold up
+        // a rolling restart.
         if !readiness.is_ready() && registration.is_included_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, node_id));
         }
@@ -572,8 +574,8 @@ async fn heartbeat_loop(
                     drop(metadata.refresh_map().await);
                 } else if response.epoch < map.epoch {
                     // Either the metadata replica lags behind, or the metadata was lost and
-                    // bootstrapped again. If the check fails to run, the next heartbeat tries
-                    // again.
+                    // bootstrapped again. If the query for unknown disks fails, the next heartbeat
+                    // repeats it.
                     reject_reinitialized_metadata(
                         node.find_disk_unknown_to_metadata(metadata)
                             .await

@@ -1,4 +1,5 @@
-//! Finds what would keep a process from starting, without starting it: `tenfour config check`.
+//! Implements `tenfour config check`, which finds configuration errors without starting the
+//! process.
 //!
 //! Options can be validated on any machine. Keys, certificates, disks and addresses can be checked
 //! only on the process's own host.
@@ -26,9 +27,10 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 
 /// A process's configuration that can be checked before the process starts.
 pub trait Validate {
-    /// Checks the options themselves.
+    /// Checks the syntax and range of each option. Works on any machine.
     fn validate_options(&self) -> Result<()>;
-    /// Checks what the options name on this machine.
+    /// Checks the files, disks and addresses that the options refer to. Works only on the process's
+    /// own host.
     fn validate_host(&self, path: &Path) -> Result<()>;
     /// Returns the TCP addresses that the process listens on.
     fn tcp_listeners(&self) -> Vec<HostPort>;
@@ -39,38 +41,40 @@ fn validate_common(cluster: &ClusterSection, file: &impl LogOptions) -> Result<(
     file.log_level().map_or(Ok(()), crate::log::validate_level)
 }
 
-fn require_at_least(option: &str, size: ByteSize, min_bytes: usize) -> Result<()> {
+fn require_at_least(option_name: &str, size: ByteSize, min_bytes: usize) -> Result<()> {
     let minimum = ByteSize((min_bytes as u64).next_multiple_of(1 << 20));
     ensure!(
         size.as_usize() >= min_bytes,
-        "{option} = {size} is too small: it must be at least {minimum}"
+        "{option_name} = {size} is too small: it must be at least {minimum}"
     );
     Ok(())
 }
 
-/// Checks the syntax of fabric addresses, and returns those with a host and port.
-fn fabric_addresses(option: &str, addresses: &[String]) -> Result<Vec<HostPort>> {
+/// Checks the syntax of the addresses in a `listen` or `rdma_listen` option. Returns those that
+/// consist of a host and a port.
+fn parse_fabric_addresses(option_name: &str, addresses: &[String]) -> Result<Vec<HostPort>> {
     let mut host_ports = Vec::new();
     for address in addresses {
-        let is_automatic = address
+        let is_auto_address = address
             .strip_prefix("auto:")
             .is_some_and(|port| port.parse::<u16>().is_ok());
         if let Ok(host_port) = address.strip_prefix("tcp:").unwrap_or(address).parse()
-            && !is_automatic
+            && !is_auto_address
         {
             host_ports.push(host_port);
             continue;
         }
         ensure!(
-            is_automatic || address.starts_with('/') || address.parse::<Endpoint>().is_ok(),
-            "{option}: {address:?} is neither ADDRESS:PORT nor the absolute path of a socket"
+            is_auto_address || address.starts_with('/') || address.parse::<Endpoint>().is_ok(),
+            "{option_name}: {address:?} is neither ADDRESS:PORT nor the absolute path of a socket"
         );
     }
     Ok(host_ports)
 }
 
-/// Fails if an address is not one of this machine's. The port may be in use by the running process.
-fn require_local(addresses: &[HostPort]) -> Result<()> {
+/// Fails if an IP address does not belong to this machine. Ports are not checked, because the
+/// process may already be running and using them.
+fn require_local_addresses(addresses: &[HostPort]) -> Result<()> {
     for address in addresses {
         let ip = crate::hosts::cluster_listen_address(address)?.ip();
         std::net::UdpSocket::bind(SocketAddr::new(ip, 0))
@@ -102,7 +106,7 @@ impl Validate for MetaFile {
         if tenfour_metadata::restore::is_vacant(&self.dir).unwrap_or(false) {
             crate::mounts::require_mounted(&self.dir)?;
         }
-        require_local(&self.tcp_listeners())
+        require_local_addresses(&self.tcp_listeners())
     }
 
     fn tcp_listeners(&self) -> Vec<HostPort> {
@@ -119,7 +123,7 @@ impl Validate for NodeFile {
         validate_common(&self.cluster, self)?;
         self.fabric.parse::<Fabric>()?;
         ensure!(!self.listen.is_empty(), "`listen` has no address");
-        for address in fabric_addresses("listen", &self.listen)? {
+        for address in parse_fabric_addresses("listen", &self.listen)? {
             ensure!(
                 !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),
                 "listen: {address} is a wildcard address; specify the address that gateways should connect to"
@@ -176,11 +180,11 @@ impl Validate for NodeFile {
         node::listen_endpoints(self)?;
         node::client_listen_endpoints(self)?;
         self.disks.iter().try_for_each(disks::check_new_disk)?;
-        require_local(&self.tcp_listeners())
+        require_local_addresses(&self.tcp_listeners())
     }
 
     fn tcp_listeners(&self) -> Vec<HostPort> {
-        let addresses = fabric_addresses("listen", &self.listen).unwrap_or_default();
+        let addresses = parse_fabric_addresses("listen", &self.listen).unwrap_or_default();
         addresses
             .into_iter()
             .chain(fabric_addresses("client_listen", &self.client_listen).unwrap_or_default())
@@ -202,7 +206,7 @@ impl Validate for GatewayFile {
             codec::open(&self.codec)?;
         }
         require_at_least("pool", self.pool, POOL_BYTES_MIN)?;
-        fabric_addresses("rdma_listen", &self.rdma_listen)?;
+        parse_fabric_addresses("rdma_listen", &self.rdma_listen)?;
         if !self.rdma_listen.is_empty() {
             require_at_least("rdma_memory", self.rdma_memory, CLIENT_MEMORY_BYTES_MIN)?;
         }
@@ -258,11 +262,12 @@ impl Validate for GatewayFile {
         for address in self.console.iter().chain(&self.metrics) {
             listen_address(address)?;
         }
-        require_local(&self.tcp_listeners())
+        require_local_addresses(&self.tcp_listeners())
     }
 
     fn tcp_listeners(&self) -> Vec<HostPort> {
-        let rdma_addresses = fabric_addresses("rdma_listen", &self.rdma_listen).unwrap_or_default();
+        let rdma_addresses =
+            parse_fabric_addresses("rdma_listen", &self.rdma_listen).unwrap_or_default();
         let http_addresses = self
             .console
             .iter()

@@ -1,11 +1,12 @@
-//! The responder's grant table. A grant permits the peer of one connection to access a range of
-//! local memory. The granting side's handles are in `handles`.
+//! The table of grants that this end has issued, against which the peer's READs and WRITEs are
+//! checked. A grant permits the peer of one connection to access a range of local memory. The
+//! `handles` module has the types through which callers own a grant.
 //!
 //! During an incoming WRITE, the engine (the code that executes the peer's operations) takes the
-//! buffer out of its entry, and puts it back afterwards. A buffer therefore always has exactly one
-//! holder: the table, the engine or the grant's owner. A caller that revokes the grant during the
-//! WRITE gets the memory when the engine is done. Until then, the memory is quarantined (not
-//! reused).
+//! buffer out of the grant's table entry, and puts it back afterwards. A buffer therefore always
+//! has exactly one holder: the table, the engine or the grant's owner. A caller that revokes the
+//! grant during the WRITE gets the memory when the engine is done. Until then, the memory is
+//! quarantined (not reused).
 //!
 //! If the RDMA device enforces access (`verbs`), an entry also has a revocation handle. Revoking
 //! the grant then invalidates the rkey, and the memory is quarantined until the invalidation
@@ -15,7 +16,7 @@
 //!
 //! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds. After `seal` returns,
 //! no access is in progress either. After `revoke` or drop, a device may take slightly longer to
-//! invalidate the key. The memory is not reused before it has done so.
+//! invalidate the key. The memory is not reused until the key is invalid.
 
 mod handles;
 
@@ -29,20 +30,21 @@ use crate::wire::payload::{EncryptedWrite, WriteKey, WriteNotice};
 use crate::{GrantError, OperationError, Remote};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::collections::hash_map::Entry as Slot;
+use std::collections::hash_map::Entry as MapEntry;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Start of registered memory in the address space that peers see. It is nonzero, so that a zeroed
-/// address field is invalid.
+/// Start of registered memory in the address space that peers see. The base is nonzero, so that a
+/// zeroed address field is invalid.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Maximum number of encrypted WRITEs per grant.
 const ENCRYPTED_WRITES_MAX: usize = 4096;
 
-/// The grants of one connection. Keys of other connections are not valid here.
+/// The grants of one connection. A key that was issued on another connection is not valid in this
+/// table.
 #[derive(Default)]
 pub(crate) struct GrantTable {
     state: Mutex<State>,
@@ -101,12 +103,12 @@ pub(crate) enum GrantKey {
     /// Assigned and checked by the device.
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     Device(u64, Box<dyn Permission>),
-    /// Like a device key, but without a revocation handle.
+    /// A key that a test supplies. Unlike a `Device` key, it has no revocation handle.
     #[cfg(test)]
     Fixed(u64),
 }
 
-/// The single access right of a grant.
+/// The access that a grant permits: reading or writing, never both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AccessRight {
     Read,
@@ -157,7 +159,7 @@ impl GrantTable {
             _ => loop {
                 let key = device_key.unwrap_or_else(rand::random::<u64>);
                 match state.entries.entry(key) {
-                    Slot::Vacant(slot) => {
+                    MapEntry::Vacant(slot) => {
                         let revocation = permission.map(RevocationHandle::new);
                         slot.insert(Entry {
                             address,
@@ -179,8 +181,8 @@ impl GrantTable {
                         });
                     }
                     // A device never reissues a key that is in use.
-                    Slot::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
-                    Slot::Occupied(_) => {}
+                    MapEntry::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
+                    MapEntry::Occupied(_) => {}
                 }
             },
         };
@@ -199,7 +201,7 @@ impl GrantTable {
         bytes: u32,
     ) -> Result<IncomingWrite, OperationError> {
         let mut state = self.state.lock();
-        let entry = state.find(key, address, bytes)?;
+        let entry = state.check_access(key, address, bytes)?;
         let grant_pool_offset = (entry.address - ADDRESS_BASE) as usize;
         match std::mem::replace(&mut entry.memory, GrantedMemory::InUse(NextOwner::Grant)) {
             GrantedMemory::Writable(buffer) => {
@@ -232,7 +234,7 @@ impl GrantTable {
         bytes: u32,
     ) -> Result<Frozen, OperationError> {
         let mut state = self.state.lock();
-        let entry = state.find(key, address, bytes)?;
+        let entry = state.check_access(key, address, bytes)?;
         let GrantedMemory::Readable(source) = &entry.memory else {
             return Err(OperationError::RemoteAccess);
         };
@@ -242,8 +244,8 @@ impl GrantTable {
             .ok_or(OperationError::RemoteAccess)
     }
 
-    /// Records the peer's notice that it has made an encrypted WRITE, so that the data is decrypted
-    /// when the grant is sealed. Does nothing if the grant has ended.
+    /// Records an encrypted WRITE that the peer has reported, so that the data is decrypted when
+    /// the grant is sealed. Does nothing if the grant has ended.
     pub(crate) fn record_encrypted_write(
         &self,
         notice: &WriteNotice,
@@ -275,11 +277,11 @@ impl GrantTable {
     pub(crate) fn revoke_expired_on_device(&self) -> Option<Instant> {
         let now = Instant::now();
         let state = self.state.lock();
-        let expiring_grants = state
+        let grants_with_expiry = state
             .entries
             .values()
             .filter_map(|entry| Some((entry.expires_at?, entry.revocation.as_ref()?)));
-        let (expired_grants, live_grants): (Vec<_>, Vec<_>) = expiring_grants
+        let (expired_grants, live_grants): (Vec<_>, Vec<_>) = grants_with_expiry
             .filter(|(_, revocation)| revocation.is_active())
             .partition(|(expires_at, _)| *expires_at <= now);
         let next_expiry = live_grants.iter().map(|(expires_at, _)| *expires_at).min();
@@ -319,7 +321,7 @@ impl GrantTable {
         is_sealing: bool,
     ) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let mut state = self.state.lock();
-        let Slot::Occupied(mut slot) = state.entries.entry(key) else {
+        let MapEntry::Occupied(mut slot) = state.entries.entry(key) else {
             return Ok(None);
         };
         if !matches!(slot.get().memory, GrantedMemory::InUse(_)) {
@@ -369,7 +371,7 @@ impl GrantTable {
 
     fn finish_write(&self, key: u64, buffer: Buffer) {
         let mut state = self.state.lock();
-        let Slot::Occupied(mut slot) = state.entries.entry(key) else {
+        let MapEntry::Occupied(mut slot) = state.entries.entry(key) else {
             return;
         };
         if matches!(slot.get().memory, GrantedMemory::InUse(NextOwner::Grant)) {
@@ -387,7 +389,12 @@ impl GrantTable {
 }
 
 impl State {
-    fn find(&mut self, key: u64, address: u64, bytes: u32) -> Result<&mut Entry, OperationError> {
+    fn check_access(
+        &mut self,
+        key: u64,
+        address: u64,
+        bytes: u32,
+    ) -> Result<&mut Entry, OperationError> {
         if self.is_closed {
             return Err(OperationError::Flushed);
         }

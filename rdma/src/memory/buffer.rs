@@ -1,4 +1,5 @@
-//! Buffers in a pool or in externally owned memory, with ownership expressed in their types.
+//! Buffers in a pool or in externally owned memory. A `Buffer` has one owner, and a `Frozen` is
+//! shared.
 #![allow(unsafe_code)] // Only this module creates slices over registered memory.
 
 use super::host::AdoptedMemory;
@@ -16,14 +17,14 @@ pub struct Buffer {
     bytes: usize,
 }
 
-/// A value that is dropped with the last buffer, grant or operation that uses some memory.
+/// A value that stays alive as long as any buffer, grant or operation uses the associated memory.
 pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
 /// The owner of a buffer's memory.
 enum Backing {
     Pool(Pages),
-    /// Externally owned memory that the domain has adopted. If `is_writable` is false, the buffer
-    /// may leave this module only inside a `Frozen`.
+    /// Externally owned memory that the caller has made available to the domain for transfers. If
+    /// `is_writable` is false, the buffer may leave this module only inside a `Frozen`.
     Adopted {
         memory: Arc<AdoptedMemory>,
         start: usize,
@@ -88,12 +89,13 @@ impl Buffer {
         }
     }
 
-    /// Shortens the buffer without releasing pages. Has no effect if `bytes` exceeds its length.
+    /// Shortens the buffer without releasing pages. Has no effect if `bytes` exceeds the buffer's
+    /// length.
     pub fn truncate(&mut self, bytes: usize) {
         self.bytes = self.bytes.min(bytes);
     }
 
-    /// Returns the buffer's offset in the pool. For externally owned memory, returns a made-up
+    /// Returns the buffer's offset in the pool. For externally owned memory, returns a synthetic
     /// offset that lies beyond any pool.
     pub(crate) fn pool_offset(&self) -> usize {
         match &self.backing {
@@ -103,7 +105,7 @@ impl Buffer {
         }
     }
 
-    /// Returns the adopted memory, unless this is a pool buffer.
+    /// Returns the externally owned memory that backs this buffer, or `None` for a pool buffer.
     pub(crate) fn adopted_memory(&self) -> Option<&Arc<AdoptedMemory>> {
         match &self.backing {
             Backing::Pool(_) => None,
@@ -150,7 +152,7 @@ impl Buffer {
 
     fn base_ptr(&self) -> *mut u8 {
         match &self.backing {
-            // SAFETY: the pages are inside the pool's mapping, which the allocator covers exactly.
+            // SAFETY: the allocator hands out only pages that lie inside the pool's mapping.
             Backing::Pool(pages) => unsafe {
                 pages.pool().mapping.base().as_ptr().add(pages.offset())
             },
@@ -187,9 +189,9 @@ impl DerefMut for Buffer {
 }
 
 impl fmt::Debug for Buffer {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
-            out,
+            formatter,
             "Buffer({} bytes at {:#x})",
             self.bytes,
             self.pool_offset()
@@ -216,8 +218,8 @@ impl Frozen {
     }
 
     /// Makes the buffer writable again. Returns the whole original buffer, even if `self` is a
-    /// slice of it. Fails if a clone, operation or grant shares the buffer, or if it is externally
-    /// owned, read-only memory.
+    /// slice of it. Fails if a clone, operation or grant shares the buffer, or if the memory is
+    /// externally owned and read-only.
     pub fn try_unfreeze(self) -> Result<Buffer, Frozen> {
         if matches!(
             self.buffer.backing,
@@ -244,13 +246,13 @@ impl Frozen {
             && self.range == (0..self.buffer.bytes)
     }
 
-    /// Returns the view's offset in the pool. For externally owned memory, returns a made-up offset
-    /// that lies beyond any pool.
+    /// Returns the view's offset in the pool. For externally owned memory, returns a synthetic
+    /// offset that lies beyond any pool.
     pub(crate) fn pool_offset(&self) -> usize {
         self.buffer.pool_offset() + self.range.start
     }
 
-    /// Returns the adopted memory, unless this is pool memory.
+    /// Returns the externally owned memory that backs this view, or `None` for pool memory.
     pub(crate) fn adopted_memory(&self) -> Option<&Arc<AdoptedMemory>> {
         self.buffer.adopted_memory()
     }
@@ -280,9 +282,9 @@ impl AsRef<[u8]> for Frozen {
 }
 
 impl fmt::Debug for Frozen {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
-            out,
+            formatter,
             "Frozen({} bytes at {:#x})",
             self.len(),
             self.pool_offset()

@@ -1,9 +1,9 @@
 //! Registered memory: one mapping, divided into buffers whose types control access. Externally
 //! owned memory ([`host`]) uses the same types.
 //!
-//! A [`Buffer`] is exclusively owned and writable, and a [`Frozen`] is shared and immutable. Each
-//! returns to its [`Pool`] when its last owner drops it; operations and grants count as owners.
-//! This module knows nothing about peers.
+//! A [`Buffer`] is exclusively owned and writable, and a [`Frozen`] is shared and immutable. The
+//! memory returns to its [`Pool`] when the last owner drops it. Operations and grants count as
+//! owners. This module knows nothing about peers.
 //!
 //! Invariant: at any time, each byte of the mapping belongs to at most one `Buffer`, or to the
 //! `Frozen`s made from it.

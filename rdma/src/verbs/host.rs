@@ -1,10 +1,10 @@
 //! Registration of caller-owned memory with a device.
 //!
-//! On its first use on a device, the whole memory is registered in the pool's protection domain.
-//! The registration allows only local access and window binding, so it gives peers no access. If a
-//! window needs a registration of exactly its own range ([`super::link::window`]), only that range
-//! is registered. A failed registration is retried only after a delay, since a transfer would
-//! otherwise retry it for every chunk.
+//! The first time that the memory is used with a device, all of it is registered in the pool's
+//! protection domain. The registration allows only local access and window binding, so it gives
+//! peers no access. If a memory window needs a registration that covers exactly the window's range
+//! ([`super::link::window`]), only that range is registered. A failed registration is retried only
+//! after a delay, since a transfer would otherwise retry it for every chunk.
 //!
 //! Invariant: a registration never outlives its memory. [`AdoptedMemory`] drops its registrations
 //! first, and every user of a registration holds the `AdoptedMemory`.
@@ -40,8 +40,10 @@ impl Device {
             .entries
             .iter()
             .filter_map(|entry| entry.clone().downcast::<HostRegistration>().ok());
-        if let Some(existing) = registrations.find(|entry| entry.0.belongs_to(&self.domain)) {
-            return Ok(existing);
+        if let Some(existing_registration) =
+            registrations.find(|entry| entry.0.belongs_to(&self.domain))
+        {
+            return Ok(existing_registration);
         }
         if registration_state
             .last_failure_at
@@ -83,7 +85,7 @@ impl Device {
         Ok(registration)
     }
 
-    /// Returns the memory's local key, if it has been registered with this device.
+    /// Returns the memory's lkey, or `None` if the memory is not registered with this device.
     pub(super) fn host_local_key(&self, host_memory: &AdoptedMemory) -> Option<u32> {
         let registration_state = host_memory.registrations.lock();
         let mut registrations = registration_state

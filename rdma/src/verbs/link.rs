@@ -1,12 +1,12 @@
 //! One end of a verbs connection: queued operations, posted work requests and their completions.
 //!
-//! Operations wait in `outbox` until the device's send queue has space. An operation that
-//! consumes one of the peer's receives also waits for a flow-control credit. Whichever thread finds
-//! that an operation can proceed posts it (`posting.rs`). See `inbound.rs` for receives and
-//! `lifecycle.rs` for teardown.
+//! Operations wait in `outbox` until the device's send queue has space. An operation that consumes
+//! one of the peer's receives also waits for a flow-control credit. There is no dedicated posting
+//! thread: an operation is posted by whichever thread unblocks it (`posting.rs`). See `inbound.rs`
+//! for receives and `lifecycle.rs` for teardown.
 //!
-//! Only the last work request of a chain is signalled. Its completion covers the earlier ones,
-//! since a queue pair completes requests in order.
+//! Only the last work request of a chain is signalled. Its completion implies that the earlier
+//! requests have completed too, since a queue pair completes requests in order.
 //!
 //! Invariant: a work request leaves `posted_requests` only on completion or when the queue pair is
 //! destroyed, never because a caller stopped waiting.
@@ -42,8 +42,8 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Set in the low 32 bits of a receive's work request id. The other 31 bits hold the slot index for
-/// a receive, or the low bits of the request number for a send.
+/// Marks a work request id as that of a receive. Bits 0 to 30 of the id hold the slot index of a
+/// receive, or the low bits of a send's request number. Bits 32 to 63 hold the connection number.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
 /// One end of a connection over a device.
@@ -62,7 +62,7 @@ pub(crate) struct VerbsLink {
     pub(super) cq_reservation: CqReservation,
     /// Free memory windows for future grants, least recently closed first.
     free_windows: Mutex<VecDeque<MemoryWindow>>,
-    /// Must be dropped after the queue pair, which depends on this connection manager id.
+    /// The connection manager id. It must be dropped after the queue pair, which depends on it.
     pub(super) cm: CmEndpoint,
     pub(super) device: Arc<Device>,
 }
@@ -141,9 +141,10 @@ impl VerbsLink {
         Ok(last_sequence)
     }
 
-    /// Builds the work requests of an operation. They refer to memory that the operation owns.
+    /// Builds the work requests of an operation. The requests refer to memory that the operation
+    /// owns.
     fn build_work_requests(&self, operation: &Operation) -> Vec<DataRequest> {
-        let local_buffer =
+        let to_local_buffer =
             |offset: usize, bytes: usize, host_memory: Option<&Arc<AdoptedMemory>>| LocalBuffer {
                 address: ADDRESS_BASE + offset as u64,
                 bytes: bytes as u32,
@@ -161,7 +162,7 @@ impl VerbsLink {
                 immediate,
             } => {
                 let source_buffer =
-                    local_buffer(source.pool_offset(), source.len(), source.adopted_memory());
+                    to_local_buffer(source.pool_offset(), source.len(), source.adopted_memory());
                 if let Some(host_memory) = source.adopted_memory() {
                     host_memory.counters().record_transfer(source.len());
                 }
@@ -172,7 +173,7 @@ impl VerbsLink {
                 }]
             }
             Operation::Read { buffer, source } => {
-                let destination_buffer = local_buffer(
+                let destination_buffer = to_local_buffer(
                     buffer.pool_offset(),
                     source.bytes as usize,
                     buffer.adopted_memory(),
@@ -220,11 +221,12 @@ impl VerbsLink {
         self.post_queued();
     }
 
-    /// Cancels a binding that has not been posted yet. Returns whether it was still queued.
+    /// Cancels a memory window binding that has not been posted yet. Returns whether the binding
+    /// was still queued.
     pub(super) fn cancel_binding(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
-        let is_match = |request: &ControlRequest| matches!(request, ControlRequest::Bind(other) if Arc::ptr_eq(other, binding));
-        let position = state.control_queue.iter().position(is_match);
+        let is_this_binding = |request: &ControlRequest| matches!(request, ControlRequest::Bind(other) if Arc::ptr_eq(other, binding));
+        let position = state.control_queue.iter().position(is_this_binding);
         position.is_some_and(|index| state.control_queue.remove(index).is_some())
     }
 
@@ -240,7 +242,7 @@ impl VerbsLink {
     }
 
     /// Posts a zero-length WRITE to check that the peer's device still responds. Does nothing while
-    /// work requests are outstanding, since those would also reveal a failure.
+    /// work requests are outstanding, since their completions would also reveal a dead peer.
     pub(super) fn probe(&self) {
         {
             let mut state = self.state.lock();
@@ -279,29 +281,30 @@ impl VerbsLink {
 
     fn on_send_completion(&self, request_number: u32, completion_status: status::Type) {
         let is_error = completion_status != status::IBV_WC_SUCCESS;
-        let (mut last_completed_sequence, mut operation_failed, mut closed_windows) =
+        let (mut last_completed_sequence, mut has_operation_failed, mut closed_windows) =
             (0, false, Vec::new());
         {
             let mut state = self.state.lock();
-            let index = (request_number.wrapping_sub(state.oldest_posted_number as u32)
+            let completed_index = (request_number.wrapping_sub(state.oldest_posted_number as u32)
                 & !RECEIVE_FLAG) as usize;
-            if index >= state.posted_requests.len() {
+            if completed_index >= state.posted_requests.len() {
                 return;
             }
-            for i in 0..=index {
-                let Some(entry) = state.posted_requests.pop_front() else {
+            for i in 0..=completed_index {
+                let Some(posted_request) = state.posted_requests.pop_front() else {
                     break;
                 };
                 state.oldest_posted_number += 1;
-                let has_failed = is_error && i == index;
-                let is_failed_operation = has_failed && matches!(entry.kind, PostedKind::Data);
-                operation_failed |= is_failed_operation;
+                let has_failed = is_error && i == completed_index;
+                let is_failed_operation =
+                    has_failed && matches!(posted_request.kind, PostedKind::Data);
+                has_operation_failed |= is_failed_operation;
                 last_completed_sequence = last_completed_sequence.max(if is_failed_operation {
-                    entry.sequence - 1
+                    posted_request.sequence - 1
                 } else {
-                    entry.last_completed_sequence
+                    posted_request.last_completed_sequence
                 });
-                closed_windows.extend(state.retire(entry, !has_failed));
+                closed_windows.extend(state.retire(posted_request, !has_failed));
             }
         }
         closed_windows
@@ -312,7 +315,7 @@ impl VerbsLink {
             .send_queue
             .complete_through_including_reads(last_completed_sequence);
         if is_error {
-            self.on_send_failed(completion_status, operation_failed);
+            self.on_send_failed(completion_status, has_operation_failed);
         } else {
             self.post_queued();
         }

@@ -7,22 +7,23 @@
 //! ```
 //!
 //! Integers are little-endian. A message longer than a slot is sent as consecutive fragments on its
-//! queue pair. A credit represents one receive that a fragment or an immediate may consume; the
-//! other kinds consume receives reserved for them.
+//! queue pair. Each fragment and each WRITE with immediate data uses one credit, which stands for
+//! one posted receive. Credit returns and the `Bye` need no credit, because extra receives are
+//! reserved for them.
 
 use crate::OperationError;
 
 pub(super) const HEADER_BYTES: usize = 8;
 /// Maximum payload of one fragment.
 pub(super) const FRAGMENT_BYTES: usize = 4096;
-/// Size of one message slot, which holds a receive or a SEND that is too long to go inline.
+/// Size of one message slot. A slot is the buffer for one receive, or for one SEND that is too long
+/// to send inline.
 pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES;
 pub(super) const GREETING_BYTES: usize = 12;
 
 const MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
-/// Set in a `Bye`'s error code if the failed operation was posted by the end that receives the
-/// `Bye`.
+/// Set in a `Bye`'s error code if the `Bye`'s recipient posted the failed operation.
 const RECEIVER_ERROR_FLAG: u32 = 0x100;
 
 /// The header of a SEND.
@@ -48,9 +49,10 @@ pub(super) enum Kind {
 pub(super) enum Bye {
     /// Orderly shutdown.
     Closed,
-    /// An operation of the end that sends the `Bye` failed in a way that the device did not detect.
+    /// An operation that the `Bye`'s sender posted has failed, and the device did not detect the
+    /// failure.
     SenderError(OperationError),
-    /// The end that sends the `Bye` rejected an operation of the other end.
+    /// The `Bye`'s sender rejected an operation that the recipient posted.
     ReceiverError(OperationError),
 }
 
@@ -127,7 +129,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn errors() -> impl Strategy<Value = OperationError> {
+    fn any_error() -> impl Strategy<Value = OperationError> {
         prop_oneof![
             Just(OperationError::RemoteAccess),
             Just(OperationError::ReceiverNotReady),
@@ -136,19 +138,19 @@ mod tests {
         ]
     }
 
-    fn kinds() -> impl Strategy<Value = Kind> {
+    fn any_kind() -> impl Strategy<Value = Kind> {
         prop_oneof![
             any::<bool>().prop_map(|last| Kind::Fragment { last }),
             Just(Kind::Credits),
             Just(Kind::Bye(Bye::Closed)),
-            errors().prop_map(|error| Kind::Bye(Bye::SenderError(error))),
-            errors().prop_map(|error| Kind::Bye(Bye::ReceiverError(error))),
+            any_error().prop_map(|error| Kind::Bye(Bye::SenderError(error))),
+            any_error().prop_map(|error| Kind::Bye(Bye::ReceiverError(error))),
         ]
     }
 
     proptest! {
         #[test]
-        fn header_round_trips(kind in kinds(), credits in any::<u16>()) {
+        fn header_round_trips(kind in any_kind(), credits in any::<u16>()) {
             let header = Header { kind, credits };
             let bytes = header.encode();
             prop_assert_eq!(Header::decode(&bytes), Some((header, &[][..])));
@@ -157,8 +159,8 @@ mod tests {
         #[test]
         fn arbitrary_bytes_round_trip_or_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..24), kind in 0u8..5) {
             let mut bytes = bytes;
-            if let Some(first) = bytes.first_mut() {
-                *first = kind;
+            if let Some(kind_byte) = bytes.first_mut() {
+                *kind_byte = kind;
             }
             if let Some((header, payload)) = Header::decode(&bytes) {
                 prop_assert_eq!([&header.encode()[..], payload].concat(), bytes);

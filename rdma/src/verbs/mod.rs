@@ -10,8 +10,8 @@
 //! - Grant expiry, timeouts and orderly teardown ([`link::lifecycle`]).
 //!
 //! Limitations: one-sided operations cannot detect a paused peer, since the peer's device executes
-//! them whether or not its process runs. Traffic is not encrypted. A connection cannot migrate to
-//! another port; the caller must reconnect on that port.
+//! them even while the peer's process is not running. Traffic is not encrypted. A connection cannot
+//! migrate to another port; the caller must reconnect on that port.
 //!
 //! Invariant: a device object is destroyed after all objects created from it, and memory is
 //! released only when the device can no longer access it.

@@ -86,7 +86,7 @@ impl WorkRequest {
 
 struct Handle {
     id: NonNull<rdma_sys::rdma_cm_id>,
-    pair: NonNull<ibv_qp>,
+    qp: NonNull<ibv_qp>,
 }
 
 // SAFETY: libibverbs and librdmacm are thread-safe.
@@ -118,10 +118,9 @@ impl DeviceQueuePair {
             rdma_create_qp(cm_id.as_ptr(), device.domain.as_ptr(), &raw mut attributes)
         })?;
         // SAFETY: the call has set the id's queue pair.
-        let pair =
-            NonNull::new(unsafe { (*cm_id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
+        let qp = NonNull::new(unsafe { (*cm_id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
         let cm_id = NonNull::new(cm_id.as_ptr()).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(Self(RwLock::new(Some(Handle { id: cm_id, pair }))))
+        Ok(Self(RwLock::new(Some(Handle { id: cm_id, qp }))))
     }
 
     /// Posts requests in order. On failure, returns the number that were posted.
@@ -132,7 +131,7 @@ impl DeviceQueuePair {
         };
         // SAFETY: the queue pair is live. The pending operations and the connection's message slots
         // own the memory until the requests complete.
-        unsafe { post(handle.pair, requests) }
+        unsafe { post(handle.qp, requests) }
     }
 
     /// Posts a receive into a slot.
@@ -152,9 +151,7 @@ impl DeviceQueuePair {
         };
         let mut bad_request = null_mut();
         // SAFETY: a live queue pair; the device owns the slot until the receive completes.
-        check(unsafe {
-            ibv_post_recv(handle.pair.as_ptr(), &raw mut request, &raw mut bad_request)
-        })
+        check(unsafe { ibv_post_recv(handle.qp.as_ptr(), &raw mut request, &raw mut bad_request) })
     }
 
     /// Returns whether the queue pair is in the error state or destroyed.
@@ -170,7 +167,7 @@ impl DeviceQueuePair {
         // SAFETY: a live queue pair and structures of the right types.
         let result = unsafe {
             ibv_query_qp(
-                handle.pair.as_ptr(),
+                handle.qp.as_ptr(),
                 &raw mut attributes,
                 mask,
                 &raw mut init_attributes,
@@ -187,14 +184,14 @@ impl DeviceQueuePair {
             return;
         };
         // SAFETY: a live queue pair.
-        unsafe { enter_error_state(handle.pair) }
+        unsafe { enter_error_state(handle.qp) }
     }
 
     /// Returns the traffic class of outgoing packets.
     #[cfg(test)]
     pub(super) fn traffic_class(&self) -> u8 {
         let handle = self.0.read();
-        let qp = handle.as_ref().unwrap().pair;
+        let qp = handle.as_ref().unwrap().qp;
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut attributes, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
@@ -212,8 +209,8 @@ impl DeviceQueuePair {
         attributes.ah_attr.grh.traffic_class
     }
 
-    /// Destroys the queue pair; idempotent. After this returns, the device accesses no memory on
-    /// its behalf.
+    /// Destroys the queue pair; idempotent. After this returns, the device accesses no more memory
+    /// for this queue pair.
     pub(super) fn destroy(&self) {
         if let Some(handle) = self.0.write().take() {
             // SAFETY: the id is live, and its queue pair is destroyed only here.
@@ -233,7 +230,7 @@ pub(super) unsafe fn post(qp: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Resu
     for (request, sge) in requests.iter().zip(&mut sges) {
         // SAFETY: a binding's window and region stay alive until the request is executed, flushed
         // or cancelled (see `window`).
-        chain.push(unsafe { encode(request, sge) });
+        chain.push(unsafe { to_send_wr(request, sge) });
     }
     let chain_head = chain.as_mut_ptr();
     for i in 1..chain.len() {
@@ -299,7 +296,7 @@ fn to_sge(request: &WorkRequest) -> ibv_sge {
 
 /// # Safety
 /// For a bind request, the window and region must be live.
-unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
+unsafe fn to_send_wr(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
     // SAFETY: a plain struct of integers, pointers and unions of them, for which all zeros is
     // valid.
     let mut send_wr = unsafe { zeroed::<ibv_send_wr>() };

@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
-/// Interval at which a listener whose device was removed tries to bind again.
-const RELISTEN_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between a listener's attempts to bind again after its device was removed.
+const REBIND_INTERVAL: Duration = Duration::from_secs(1);
 const GREETING: Greeting = Greeting {
     receives: DATA_RECEIVES as u16,
 };
@@ -47,7 +47,7 @@ impl PendingConnection {
         protection: Protection,
     ) -> Result<Arc<VerbsLink>, ConnectError> {
         let link = self.link.take().ok_or(ConnectError::Timeout)?;
-        // The cells are set only here, so `set` cannot fail.
+        // These two values are set only here, so `set` cannot fail.
         let _ = (
             link.pair.peer_private_data.set(peer_private_data),
             link.pair.protection.set(protection),
@@ -186,12 +186,12 @@ impl VerbsListener {
     pub(crate) async fn accept(&mut self) -> io::Result<ConnectRequest> {
         loop {
             let Some(cm_endpoint) = &self.cm_endpoint else {
-                self.relisten().await;
+                self.try_rebind().await;
                 continue;
             };
             match cm_endpoint.next_event().await? {
-                // Migrate the id to its own event channel now, while the listener's channel still
-                // exists.
+                // Migrate the new connection manager id to its own event channel now, while the
+                // listener's channel still exists.
                 Event::Request(id, Some(greeting)) => match CmEndpoint::from_request(id) {
                     Ok(cm_endpoint) => {
                         return Ok(ConnectRequest {
@@ -218,8 +218,8 @@ impl VerbsListener {
 
     /// Tries to bind again. A NIC that recovers from an error or is reconfigured removes its device
     /// and adds a new one.
-    async fn relisten(&mut self) {
-        sleep(RELISTEN_INTERVAL).await;
+    async fn try_rebind(&mut self) {
+        sleep(REBIND_INTERVAL).await;
         // Make the library rescan devices and close the removed ones. Soft-RoCE cannot add a new
         // device until the removed one is closed.
         drop(OpenDevice::open_all());

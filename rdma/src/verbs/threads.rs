@@ -1,8 +1,8 @@
 //! Threads that poll a NIC's completions. They run on the NIC's NUMA node, because that node's
 //! caches hold the data that the NIC has just written.
 //!
-//! Each NUMA node with a NIC in use gets a runtime for the lifetime of the process. No runtime is
-//! created if the process is restricted to one NUMA node.
+//! Each NUMA node with a NIC in use gets a tokio runtime for the lifetime of the process. No
+//! runtime is created if the process is restricted to one NUMA node.
 
 use crate::numa::NumaTopology;
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ const THREADS_MAX: usize = 8;
 static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
 /// Returns the runtime for tasks that serve a NIC on this NUMA node. Returns the caller's runtime
-/// if the NUMA node is unknown, or is the only one.
+/// if the NUMA node is unknown, or if the process runs on only one NUMA node.
 pub(super) fn runtime_for_numa_node(node: Option<usize>) -> io::Result<Handle> {
     let current_runtime = || Handle::try_current().map_err(io::Error::other);
     let node_and_cpus =
@@ -28,7 +28,7 @@ pub(super) fn runtime_for_numa_node(node: Option<usize>) -> io::Result<Handle> {
     if let Some(runtime) = runtimes.get(&node) {
         return Ok(runtime.handle().clone());
     }
-    let runtime = pinned_runtime(node, cpus)?;
+    let runtime = build_pinned_runtime(node, cpus)?;
     let handle = runtime.handle().clone();
     runtimes.insert(node, runtime);
     tracing::info!(
@@ -39,7 +39,7 @@ pub(super) fn runtime_for_numa_node(node: Option<usize>) -> io::Result<Handle> {
     Ok(handle)
 }
 
-fn pinned_runtime(node: usize, cpus: &[usize]) -> io::Result<Runtime> {
+fn build_pinned_runtime(node: usize, cpus: &[usize]) -> io::Result<Runtime> {
     let mut cpu_set = CpuSet::new();
     cpus.iter()
         .filter(|cpu| **cpu < CpuSet::MAX_CPU)
@@ -68,7 +68,7 @@ mod tests {
         let last_cpu = (0..CpuSet::MAX_CPU)
             .rfind(|cpu| allowed_cpus.is_set(*cpu))
             .unwrap();
-        let runtime = pinned_runtime(1, &[last_cpu]).unwrap();
+        let runtime = build_pinned_runtime(1, &[last_cpu]).unwrap();
         let affinity = runtime
             .block_on(async { tokio::spawn(async { sched_getaffinity(None) }).await })
             .unwrap()

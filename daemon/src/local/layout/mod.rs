@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! tenfour-data/
-//!   cluster.toml      the plan: addresses, number of nodes, region
+//!   cluster.toml      the `Plan`: addresses, number of nodes, region
 //!   cluster.key       authenticates internal connections                 (0600)
 //!   credentials       the root user's access and secret key              (0600)
 //!   master.key        wraps the objects' encryption keys                 (0600)
 //!   lock              held while a cluster runs here
 //!   meta-1 .. meta-3  configuration and data of each metadata replica
-//!   node-01 .. 14     configuration and target directory of each node
+//!   node-01 .. 14     configuration and data directory of each node
 //!   gateway-1 ..      configuration of each gateway
-//!   run               sockets of the fabric
+//!   run               Unix sockets of the processes
 //!   logs              one file per process
 //! ```
 
@@ -45,7 +45,7 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_s3::TlsFiles;
 use tenfour_types::HostPort;
 
-/// Number of metadata replicas. Three tolerate the loss of one.
+/// Number of metadata replicas. With three, the cluster tolerates the loss of one.
 const METADATA_REPLICAS: usize = 3;
 /// Maximum length of a Unix socket path, in bytes.
 const SOCKET_PATH_BYTES_MAX: usize = 100;
@@ -210,7 +210,7 @@ impl Layout {
             .map(|address| format!("{scheme}://{address}"))
             .collect()
     }
-    /// Returns the gateways' RDMA endpoints in order, or none if RDMA is disabled.
+    /// Returns the gateways' RDMA endpoints in order, or an empty list if RDMA is disabled.
     pub fn gateway_rdma_endpoints(&self) -> Result<Vec<RdmaEndpoints>> {
         Ok(rdma_endpoints(
             self.options.rdma_address,
@@ -332,8 +332,8 @@ impl Layout {
         let fabric = self.options.fabric.fabric;
         let mut endpoints = vec![Vec::new(); node_ids.len()];
         if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
-            for (endpoints, node_id) in endpoints.iter_mut().zip(node_ids) {
-                endpoints.push(
+            for (node_endpoints, node_id) in endpoints.iter_mut().zip(node_ids) {
+                node_endpoints.push(
                     socket_directory
                         .join(node_name(*node_id))
                         .with_extension("sock")
@@ -345,20 +345,20 @@ impl Layout {
         if fabric != Fabric::Only(Provider::Shm) {
             // Assign addresses by node id, so that a node added later continues the round-robin
             // order.
-            let assigned_addresses = assign_hosts_round_robin(
+            let hosts_by_node_index = assign_hosts_round_robin(
                 &self.options.fabric.node_addresses,
                 node_ids.iter().max().map_or(0, |max_id| *max_id as usize),
             );
             let hosts: Vec<_> = node_ids
                 .iter()
-                .filter_map(|node_id| assigned_addresses.get(*node_id as usize - 1).copied())
+                .filter_map(|node_id| hosts_by_node_index.get(*node_id as usize - 1).copied())
                 .collect();
             let reserved_addresses = [&self.plan.metadata[..], &self.s3_addresses()].concat();
-            for (endpoints, address) in endpoints
+            for (node_endpoints, address) in endpoints
                 .iter_mut()
                 .zip(find_free_addresses_on_hosts(&hosts, &reserved_addresses)?)
             {
-                endpoints.push(address.to_string());
+                node_endpoints.push(address.to_string());
             }
         }
         Ok(endpoints)
@@ -511,7 +511,7 @@ pub(crate) fn disk_dir(root: &Path, node_id: u32) -> PathBuf {
     node_dir(root, node_id).join("target")
 }
 
-/// Returns the counter sockets of the gateways of the cluster in `root`.
+/// Returns the Unix sockets on which the gateways serve their counters, for the cluster in `root`.
 pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
     let plan = config::read(&root.join("cluster.toml"))?;
     let socket_directory = socket_dir(&root.canonicalize().with_path(root)?, &plan);
@@ -547,9 +547,9 @@ pub fn lock_cluster_dir(root: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Returns the directory for the cluster's Unix sockets. It is normally inside the cluster's
-/// directory. If that would make the socket paths too long, it is in the system's temporary
-/// directory instead.
+/// Returns the directory for the cluster's Unix sockets. This is normally `run` in the cluster's
+/// directory. If that would make the socket paths too long, a directory in the system's temporary
+/// directory is used instead.
 fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     let run_dir = root.join("run");
     if run_dir.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
@@ -559,8 +559,8 @@ fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     }
 }
 
-/// Like `socket_dir`, but also creates the directory. Only the process that runs the cluster may
-/// call this.
+/// Creates and returns the directory that `socket_dir` names. Only the process that runs the
+/// cluster may call this.
 fn create_socket_dir(root: &Path, plan: &Plan) -> Result<PathBuf> {
     let dir = socket_dir(root, plan);
     create_private(&dir).context("failed to create the directory for the cluster's sockets")?;

@@ -24,9 +24,9 @@ use tenfour_placement::ClusterMap;
 use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, DiskId, Headers, NodeId, ObjectKey, StripeRow};
 
-const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
-/// Longer than any test. Nodes send no heartbeats by default, and the metadata service must not
-/// mark them down, because the tests exercise the gateway's own failure detection.
+const CLUSTER_ID: ClusterId = ClusterId(*b"pipeline cluster");
+/// Longer than any test, so that the metadata service never marks a node down, although nodes send
+/// no heartbeats by default. The tests exercise the gateway's own failure detection.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
 pub fn cluster_key() -> ClusterKey {
@@ -42,7 +42,7 @@ fn unused_local_address() -> SocketAddr {
 
 pub struct Cluster {
     dir: tempfile::TempDir,
-    peers: Vec<SocketAddr>,
+    metadata_addresses: Vec<SocketAddr>,
     metadata: Metadata,
     metadata_servers: Vec<MetadataServer>,
     configure_node: fn(&mut NodeConfig),
@@ -126,17 +126,17 @@ impl Cluster {
         alter_endpoints: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let peers: BTreeMap<u64, SocketAddr> = (1..=replica_count)
+        let metadata_addresses: BTreeMap<u64, SocketAddr> = (1..=replica_count)
             .map(|id| (id, unused_local_address()))
             .collect();
         let servers = futures::future::join_all((1..=replica_count).map(|id| {
             let replica_dir = dir.path().join(format!("meta-{id}"));
             let mut config = MetadataServerConfig::new(
                 id,
-                CLUSTER,
+                CLUSTER_ID,
                 cluster_key(),
-                peers.clone(),
-                peers[&id],
+                metadata_addresses.clone(),
+                metadata_addresses[&id],
                 replica_dir,
             );
             config.node_down_after = NODE_DOWN_AFTER;
@@ -151,10 +151,14 @@ impl Cluster {
             async move { MetadataServer::start(config).await.unwrap() }
         }))
         .await;
-        let peers: Vec<SocketAddr> = peers.into_values().collect();
+        let metadata_addresses: Vec<SocketAddr> = metadata_addresses.into_values().collect();
         let metadata = loop {
-            match Metadata::connect(MetadataConfig::new(CLUSTER, cluster_key(), peers.clone()))
-                .await
+            match Metadata::connect(MetadataConfig::new(
+                CLUSTER_ID,
+                cluster_key(),
+                metadata_addresses.clone(),
+            ))
+            .await
             {
                 Ok(metadata) if !metadata.index_groups().is_empty() => break metadata,
                 _ => tokio::time::sleep(Duration::from_millis(20)).await,
@@ -162,7 +166,7 @@ impl Cluster {
         };
         let mut cluster = Self {
             dir,
-            peers,
+            metadata_addresses,
             metadata,
             metadata_servers: servers,
             configure_node,
@@ -239,7 +243,7 @@ impl Cluster {
     }
 
     pub async fn start_node(&mut self, node_id: u32) {
-        let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(node_id));
+        let mut config = NodeConfig::new(CLUSTER_ID, cluster_key(), NodeId(node_id));
         config.fabric = vec![Endpoint::Shm(self.socket_path(node_id)).into()];
         let disk_config = |id| DiskConfig {
             id,
@@ -270,10 +274,11 @@ impl Cluster {
     }
 
     pub fn gateway_config(&self) -> GatewayConfig {
-        let mut config = GatewayConfig::new(CLUSTER, cluster_key(), self.peers.clone());
+        let mut config =
+            GatewayConfig::new(CLUSTER_ID, cluster_key(), self.metadata_addresses.clone());
         config.fabric = Fabric::Only(Provider::Shm);
-        // Use a long hedge delay, because test machines can be slow. Tests of hedging set their
-        // own.
+        // Use a long hedge delay, because test machines can be slow. Tests of hedging set their own
+        // delay.
         config.min_hedge_delay = Duration::from_secs(1);
         // Disable the cache, so that reads reach the nodes. Cache tests enable it.
         config.cache_bytes = 0;
@@ -302,8 +307,8 @@ impl Cluster {
         gateway
     }
 
-    /// Deletes each metadata replica's logs of changed rows, from which incremental backups are
-    /// built.
+    /// Deletes each metadata replica's change logs. They record the changed rows, and incremental
+    /// backups are built from them.
     pub fn delete_change_logs(&self) {
         for replica in 1..=self.metadata_servers.len() {
             let dir = self.dir.path().join(format!("meta-{replica}"));

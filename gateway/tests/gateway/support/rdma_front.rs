@@ -143,7 +143,7 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
     while !condition() {
         assert!(
             start_time.elapsed() < scaled(Duration::from_secs(20)),
-            "{description}: not within 20 s"
+            "timed out after 20 s waiting for this condition: {description}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -170,9 +170,9 @@ pub fn current_utc_date() -> String {
     format_date((since_epoch.as_secs() / 86_400) as i64)
 }
 
-/// Connects without logging in, and returns the connection and the client's and server's greetings.
-/// Retries while the gateway is at its connection limit, because the gateway may still count
-/// connections that were just closed.
+/// Connects without logging in. Returns the connection, the client's greeting and the server's
+/// greeting. Retries while the gateway is at its connection limit, because the gateway may still
+/// count connections that were just closed.
 pub async fn connect_unauthenticated(
     domain: &Domain,
     endpoint: &Endpoint,
@@ -279,7 +279,7 @@ impl RawClient {
         Ok(client)
     }
 
-    /// Builds the next frame for `message`, and advances the sequence number.
+    /// Builds the frame that carries `message`, and advances the sequence number.
     pub fn build_frame(&mut self, message: &ToGateway) -> Vec<u8> {
         let message = message.to_bytes();
         let header = self.sealer.header(&message).unwrap();

@@ -87,7 +87,8 @@ pub enum MetadataError {
     /// No leader accepted the request before the deadline; it had no effect.
     #[error("the metadata service is unavailable: {0}")]
     Unavailable(String),
-    /// The deadline passed after the command was sent. It may have been applied, or may still be.
+    /// The deadline passed after the command was sent. The command may have been applied already,
+    /// or may be applied later.
     #[error(
         "timed out waiting for the metadata service: the command may or may not have been applied"
     )]
@@ -109,8 +110,8 @@ pub enum MetadataError {
         /// The cluster's feature level.
         current: Level,
     },
-    /// A group was split during a request to all groups. The request had no effect, and the client
-    /// now knows the new groups.
+    /// A metadata group was split while a request was being sent to all groups. The request had no
+    /// effect, and the client now knows the new groups.
     #[error("a metadata group was just split: retry the request")]
     GroupSplit,
 }
@@ -128,7 +129,7 @@ impl MetadataError {
     }
 }
 
-/// A handle to the metadata service, shared between clones.
+/// A handle to the metadata service. Clones share their connections and caches.
 #[derive(Clone)]
 pub struct Metadata {
     shared: Arc<Shared>,
@@ -229,15 +230,15 @@ impl Metadata {
     }
 
     /// Sends a command to group 0 (the cluster configuration group), and returns once every other
-    /// metadata group has committed the resulting fences. If the leader fails, the command is
-    /// retransmitted under the same random id, so it is applied only once.
+    /// metadata group has committed the resulting fences (its copies of the change). If the leader
+    /// fails, the command is retransmitted under the same random id, so it is applied only once.
     pub async fn cluster_command(
         &self,
         command: ClusterCommand,
     ) -> Result<ClusterReply, MetadataError> {
         self.require_level(CLUSTER_COMMAND_COUNTS.level_of(&command))
             .await?;
-        // Reject an oversized document here: it might not fit into a Raft entry, and would then
+        // Reject an oversized document in the client. If it did not fit into a Raft entry, it would
         // never reach the state machine's own size check.
         if let ClusterCommand::ChangeBucket {
             change: BucketChange::Document {
@@ -329,7 +330,7 @@ impl Metadata {
             .await
     }
 
-    /// Acquires a lease, and ends the earlier leases of `holder`. The holder is a gateway's name,
+    /// Acquires a lease, and ends any earlier leases of `holder`. The holder is a gateway's name,
     /// which must be unique and stable across restarts. If `holder` is empty, no earlier lease is
     /// ended.
     pub async fn acquire_lease(&self, holder: &str) -> Result<Lease, MetadataError> {

@@ -1,16 +1,17 @@
 //! Cluster time, which object lock and lifecycle rules use. The leader of group 0 commits it about
-//! twice a minute, and fences propagate it to the other metadata groups. It is maintained only
-//! while a bucket needs it or an encryption key is scheduled for deletion. A gateway can request an
-//! extra commit (`ClusterQuery::RefreshTime`), for example when a retention period has just ended
-//! or a lifecycle rule has just become due.
+//! twice a minute, and fences (changes that every metadata group commits) propagate it to the other
+//! groups. Cluster time is maintained only while a bucket needs it or an encryption key is
+//! scheduled for deletion. A gateway can request an extra commit (`ClusterQuery::RefreshTime`), for
+//! example when a retention period has just ended or a lifecycle rule has just become due.
 //!
 //! Nodes report their clocks in heartbeats. Cluster time is the time that a majority of all nodes
-//! have reached. No single machine can therefore advance it, and it stops while half of the nodes
-//! are silent. It never decreases.
+//! have reached. No single machine can therefore advance it, and it stops while at least half of
+//! the nodes send no heartbeats. It never decreases.
 //!
-//! Once a replica has seen cluster time advance, the replica lets it run at most [`SPEEDUP_MAX`]
-//! times as fast as its own monotonic clock, whatever the nodes report. So if a faulty time server
-//! makes all clocks jump ahead, cluster time gains at most the duration of the fault.
+//! Once a replica has seen cluster time advance, the replica limits the rate of cluster time to
+//! [`SPEEDUP_MAX`] times that of the replica's monotonic clock, whatever the nodes report. So if a
+//! faulty time server makes all clocks jump ahead, cluster time gets ahead of real time by no more
+//! than the duration of the fault.
 //!
 //! **Remaining risk.** A leader that has not seen cluster time advance since its process started
 //! cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while
@@ -18,7 +19,8 @@
 //! up. Retention periods that end before that time then expire early, and lifecycle rules
 //! overestimate the age of objects.
 //!
-//! Unset clocks are harmless: a node whose clock is before 2025 counts as silent.
+//! Unset clocks are harmless: a node whose clock is before 2025 is treated as if it sent no
+//! heartbeats.
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::LastHeartbeat;
@@ -38,8 +40,8 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between commits that gateways request, since each one costs a fence in every
 /// metadata group.
 const REQUESTED_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// Maximum rate of cluster time relative to the replica's own clock. It is above 1 so that cluster
-/// time can catch up after the nodes' clocks were behind.
+/// Maximum rate of cluster time relative to the replica's own clock. The rate is above 1 so that
+/// cluster time can catch up after the nodes' clocks were behind.
 const SPEEDUP_MAX: u32 = 2;
 /// The start of 2025, in Unix milliseconds. An earlier clock is considered unset.
 const CLOCK_VALID_FROM_MS: u64 = 1_735_689_600_000;
@@ -59,12 +61,12 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             sleep_until(next_request_allowed_at).await;
             core.cluster.time_requested.notified().await;
         };
-        let is_requested = tokio::select! {
+        let is_commit_requested = tokio::select! {
             biased;
             () = time_request => true,
             _ = ticks.tick() => false,
         };
-        if is_requested {
+        if is_commit_requested {
             next_request_allowed_at = tokio::time::Instant::now() + REQUESTED_COMMIT_INTERVAL_MIN;
         }
         let Ok(view) = core.cluster.local_view() else {
@@ -73,7 +75,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         let now = Instant::now();
         tracker.observe(view.overview.time_ms, now);
         if !core.is_leader(0)
-            || !(is_requested || tracker.is_due(now))
+            || !(is_commit_requested || tracker.is_commit_due(now))
             || !is_time_needed(&view.config)
         {
             continue;
@@ -102,7 +104,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             );
         }
         let command = ClusterCommand::SetTime { now_ms };
-        // Older replicas cannot decode the command.
+        // Below the command's feature level, some replicas may be unable to decode it.
         if view.overview.level < CLUSTER_COMMAND_COUNTS.level_of(&command) {
             continue;
         }
@@ -122,14 +124,14 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
 
 /// Returns whether any bucket or scheduled key deletion depends on cluster time.
 fn is_time_needed(config: &Config) -> bool {
-    let is_used = |setting: &str| !config.buckets_with_document(setting).is_empty();
+    let is_used_by_any_bucket = |setting: &str| !config.buckets_with_document(setting).is_empty();
     let mut key_documents = config
         .identities
         .documents
         .range(ENCRYPTION_KEY_PREFIX.to_owned()..)
         .take_while(|(name, _)| name.starts_with(ENCRYPTION_KEY_PREFIX));
-    is_used(BucketSettings::OBJECT_LOCK)
-        || is_used("lifecycle")
+    is_used_by_any_bucket(BucketSettings::OBJECT_LOCK)
+        || is_used_by_any_bucket("lifecycle")
         || is_used("replication")
         || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))
 }
@@ -142,7 +144,7 @@ fn majority_time(
     now: Instant,
     max_age: Duration,
 ) -> Option<u64> {
-    let clock_of = |node: &NodeId| {
+    let estimated_clock_ms = |node: &NodeId| {
         let (clock_ms, reported_at) = heartbeats
             .get(node)?
             .clock
@@ -154,7 +156,9 @@ fn majority_time(
         .nodes
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
-    let mut clocks: Vec<Option<u64>> = member_nodes.map(|(node, _)| clock_of(node)).collect();
+    let mut clocks: Vec<Option<u64>> = member_nodes
+        .map(|(node, _)| estimated_clock_ms(node))
+        .collect();
     clocks.sort_unstable();
     let majority_count = clocks.len() / 2 + 1;
     clocks
@@ -170,7 +174,8 @@ fn majority_time(
 struct TimeTracker {
     /// The latest cluster time, and when this replica learned of it.
     latest_time: Option<(u64, Instant)>,
-    /// Whether the time was seen advancing live, rather than replayed from a log or snapshot.
+    /// Whether this replica has seen cluster time advance in real time. Replaying a log or snapshot
+    /// does not count.
     has_seen_live_advance: bool,
 }
 
@@ -198,7 +203,7 @@ impl TimeTracker {
         (self.latest_time, self.has_seen_live_advance) = (Some((time_ms, now)), true);
     }
 
-    fn is_due(&self, now: Instant) -> bool {
+    fn is_commit_due(&self, now: Instant) -> bool {
         let is_old = |(time_ms, observed_at): (u64, Instant)| {
             time_ms == 0 || now.saturating_duration_since(observed_at) >= COMMIT_INTERVAL.scaled()
         };
@@ -313,7 +318,7 @@ mod tests {
         clocks[7] = fast_clock;
         assert_eq!(
             majority_time_of(&clocks),
-            fast_clock.map(|ahead| ahead + 2000)
+            fast_clock.map(|clock_ms| clock_ms + 2000)
         );
     }
 
@@ -342,14 +347,14 @@ mod tests {
         let instant_at = |seconds| started + secs(seconds);
         let mut tracker = TimeTracker::default();
         tracker.observe(0, started);
-        assert!(tracker.is_due(started));
+        assert!(tracker.is_commit_due(started));
         assert_eq!(
             tracker.next_commit_time(NOON_MS, started),
             Some(NOON_MS),
             "the first time is taken from the nodes"
         );
         tracker.record_commit(NOON_MS, started);
-        assert!(!tracker.is_due(instant_at(29)) && tracker.is_due(instant_at(30)));
+        assert!(!tracker.is_commit_due(instant_at(29)) && tracker.is_commit_due(instant_at(30)));
         let future_ms = NOON_MS + 3650 * DAY_MS;
         let mut time_ms = NOON_MS;
         for commit_number in 1..=120 {
@@ -359,7 +364,7 @@ mod tests {
             tracker.record_commit(time_ms, instant_at(30 * commit_number));
         }
         assert_eq!(time_ms, NOON_MS + 2 * 3_600_000, "one hour later");
-        // The clocks are corrected: cluster time stops until they catch up.
+        // After the nodes' clocks are corrected, cluster time stops until the clocks reach it.
         assert_eq!(
             tracker.next_commit_time(NOON_MS + 3_630_000, instant_at(3630)),
             None
@@ -456,12 +461,12 @@ mod tests {
     #[test]
     fn rate_limit_stays_in_effect_when_a_commit_is_observed_late() {
         let (mut tracker, started) = (TimeTracker::default(), Instant::now());
-        for (step, observed_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
-            tracker.observe(NOON_MS + step * 60_000, started + secs(observed_s));
+        for (step, observed_at_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
+            tracker.observe(NOON_MS + step * 60_000, started + secs(observed_at_s));
         }
         let next_ms = tracker.next_commit_time(NOON_MS + 40 * DAY_MS, started + secs(120));
         assert!(
-            next_ms.is_some_and(|next| next <= NOON_MS + 4 * 60_000),
+            next_ms.is_some_and(|time_ms| time_ms <= NOON_MS + 4 * 60_000),
             "{next_ms:?}"
         );
     }

@@ -2,19 +2,19 @@
 //!
 //! Lifecycle and retention periods count from these timestamps, so a gateway with a slow clock
 //! would store objects that appear older than they are. Timestamps are therefore raised to at least
-//! the group's cluster time. If no bucket needs the cluster time, it is unset, and timestamps are
+//! the group's cluster time. Cluster time is unset if no bucket needs it, and timestamps are then
 //! left unchanged.
 
 use std::borrow::Cow;
 use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
-/// Returns the command with its timestamp raised to `now_ms`, if it is earlier.
+/// Raises the command's timestamp to `cluster_time_ms` if the timestamp is earlier than that.
 pub(in crate::state) fn clamp_timestamps(
     command: &IndexCommand,
-    now_ms: u64,
+    cluster_time_ms: u64,
 ) -> Cow<'_, IndexCommand> {
-    if timestamp_of(command).is_none_or(|timestamp_ms| timestamp_ms >= now_ms) {
+    if timestamp_of(command).is_none_or(|timestamp_ms| timestamp_ms >= cluster_time_ms) {
         return Cow::Borrowed(command);
     }
     let mut command = command.clone();
@@ -29,12 +29,12 @@ pub(in crate::state) fn clamp_timestamps(
             new_version,
             ..
         } => {
-            extend_default_retention(new_version, now_ms - manifest.modified_ms);
-            manifest.modified_ms = now_ms;
+            extend_default_retention(new_version, cluster_time_ms - manifest.modified_ms);
+            manifest.modified_ms = cluster_time_ms;
         }
         IndexCommand::PutObject { manifest, .. }
         | IndexCommand::CompleteUpload { manifest, .. } => {
-            manifest.modified_ms = now_ms;
+            manifest.modified_ms = cluster_time_ms;
         }
         IndexCommand::CreateUpload {
             created_ms: timestamp_ms,
@@ -47,7 +47,7 @@ pub(in crate::state) fn clamp_timestamps(
         | IndexCommand::DeleteVersion {
             deleted_ms: timestamp_ms,
             ..
-        } => *timestamp_ms = now_ms,
+        } => *timestamp_ms = cluster_time_ms,
         _ => {}
     }
     Cow::Owned(command)

@@ -32,7 +32,7 @@ fn moves_to_child(name: &str) -> bool {
 
 /// Returns `count` keys. The split moves all of them to the child if `is_moved_to_child` is set,
 /// and none of them otherwise.
-pub(super) fn key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
+pub(super) fn find_key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
         .filter(|name| moves_to_child(name) == is_moved_to_child)
@@ -123,7 +123,7 @@ pub(super) fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Re
     child
 }
 
-pub(super) fn trim(replica: &mut Replica) {
+pub(super) fn trim_until_done(replica: &mut Replica) {
     for _ in 0..1000 {
         if is_trimmed(&replica.table, ConfigVersion(0)).unwrap() {
             return;
@@ -144,7 +144,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
         .unwrap();
     parent.count_usage(u32::MAX);
-    let (parent_keys, child_keys) = (key_names(9, false), key_names(9, true));
+    let (parent_keys, child_keys) = (find_key_names(9, false), find_key_names(9, true));
     let mut last_sequence = 0;
     let mut next_id = || {
         last_sequence += 1;
@@ -180,7 +180,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         parent.run(put_id, command).unwrap();
     }
     // One completed multipart object, and two uploads in progress.
-    let uploads: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
+    let upload_ids: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
         .map(|name| {
             let (create_id, part_id) = (next_id(), next_id());
             parent.run(create_id, create_upload_command(name)).unwrap();
@@ -238,8 +238,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             (parent_keys.clone(), child_keys.clone())
         );
         assert_eq!(child.object(&child_keys[3]), Some((concurrent_put_id, 9)));
-        trim(&mut parent);
-        trim(&mut child);
+        trim_until_done(&mut parent);
+        trim_until_done(&mut child);
     }
     for replica in [&mut parent, &mut child] {
         replica.release_all();
@@ -262,16 +262,18 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         (1, 2)
     );
 
-    // An upload continues in the group that now owns its key, even if the new part's stripe ids
-    // contain the parent's group id.
+    // An upload continues in the child, which now owns its object key. This works even if the new
+    // part's stripe ids contain the parent's group id.
     let part_id = next_id();
-    let command = part_command(part_id, &child_keys[2], uploads[1], 2, 5);
+    let command = part_command(part_id, &child_keys[2], upload_ids[1], 2, 5);
     child.run(part_id, command.clone()).unwrap();
     let rejected_id = next_id();
-    let resent_command = part_command(rejected_id, &child_keys[2], uploads[1], 2, 5);
+    let misrouted_command = part_command(rejected_id, &child_keys[2], upload_ids[1], 2, 5);
     // The rejection is not recorded, so that the same command can be resent to the right group.
     for _ in 0..2 {
-        let error = parent.run(rejected_id, resent_command.clone()).unwrap_err();
+        let error = parent
+            .run(rejected_id, misrouted_command.clone())
+            .unwrap_err();
         assert!(
             matches!(
                 error,
@@ -286,7 +288,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 fn replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
     parent.count_usage(u32::MAX);
-    let name = &key_names(1, true)[0];
+    let name = &find_key_names(1, true)[0];
     let (put_id, delete_id) = (id(1, 1), id(1, 2));
     let put = put_command(put_id, name, 7, etag(1), Precondition::Absent);
     let original_reply = parent.run(put_id, put.clone());
@@ -303,21 +305,21 @@ fn replies_survive_split_and_child_accepts_new_commands() {
         "a read that started in the parent should be able to continue"
     );
     let stripes = vec![stripe(put_id, 0, 7).0.id];
-    let stripe_states = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
+    let query_stripe_states = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
         stripes: stripes.clone(),
     }) {
-        IndexResponse::StripeStates(stripe_states) => stripe_states,
+        IndexResponse::StripeStates(states) => states,
         other => panic!("{other:?}"),
     };
     assert!(matches!(
-        stripe_states(&child)[..],
+        query_stripe_states(&child)[..],
         [StripeState::Referenced { .. }]
     ));
     for replica in [&mut parent, &mut child] {
-        trim(replica);
+        trim_until_done(replica);
         replica.release_all();
         replica.publish_watermark(1, 3, 0).unwrap();
-        assert_eq!(stripe_states(replica), [StripeState::Garbage]);
+        assert_eq!(query_stripe_states(replica), [StripeState::Garbage]);
     }
 }
 
@@ -325,7 +327,11 @@ fn replies_survive_split_and_child_accepts_new_commands() {
 fn split_preserves_total_quota() {
     let mut parent = Replica::new();
     parent.count_usage(u32::MAX);
-    for (sequence, name) in (1..).zip(key_names(2, false).iter().chain(&key_names(4, true))) {
+    for (sequence, name) in (1..).zip(
+        find_key_names(2, false)
+            .iter()
+            .chain(&find_key_names(4, true)),
+    ) {
         let put_id = id(1, sequence);
         parent
             .run(
@@ -365,7 +371,11 @@ fn split_preserves_total_quota() {
 fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
     let mut parent = Replica::new();
     parent.count_usage(u32::MAX);
-    for (sequence, name) in (1..).zip(key_names(2, false).iter().chain(&key_names(3, true))) {
+    for (sequence, name) in (1..).zip(
+        find_key_names(2, false)
+            .iter()
+            .chain(&find_key_names(3, true)),
+    ) {
         let put_id = id(1, sequence);
         parent
             .run(
@@ -402,7 +412,7 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
         );
         assert_consistent(replica);
     }
-    let moved_key = ObjectKey::new(&key_names(1, true)[0]).unwrap();
+    let moved_key = ObjectKey::new(&find_key_names(1, true)[0]).unwrap();
     let command = IndexCommand::DeleteObject {
         bucket: BUCKET,
         key: moved_key,

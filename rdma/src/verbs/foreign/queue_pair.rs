@@ -3,7 +3,7 @@
 //!
 //! Its parameters match those of the publicly available S3-over-RDMA clients, which allow a
 //! `max_rd_atomic` of at most 1 in each direction. As in those clients, each end uses its port's
-//! active MTU as the path MTU. Retry counts stay below 7, which Soft-RoCE treats as infinite.
+//! active MTU as the path MTU. Retry counts stay below 7, because Soft-RoCE treats 7 as infinite.
 //!
 //! Invariant: the queue pair is destroyed exactly once, before its completion queue and protection
 //! domain. An `RwLock` ensures that no thread is posting to it at that time.
@@ -47,7 +47,7 @@ pub(super) struct ManualQueuePair {
 impl ManualQueuePair {
     /// Creates a queue pair in the INIT state, in which receives can be posted.
     pub(super) fn create(
-        domain: &ProtectionDomain,
+        protection_domain: &ProtectionDomain,
         completion_queue: &CompletionQueue,
         port: &Port,
         remote_access: PeerAccess,
@@ -62,7 +62,7 @@ impl ManualQueuePair {
         attributes.cap.max_recv_sge = 1;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
         // SAFETY: the domain and the completion queue are live, and belong to the same device.
-        let qp = unsafe { ibv_create_qp(domain.as_ptr(), &raw mut attributes) };
+        let qp = unsafe { ibv_create_qp(protection_domain.as_ptr(), &raw mut attributes) };
         let qp = NonNull::new(qp).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: a live queue pair, whose number never changes.
         let qp_number = unsafe { (*qp.as_ptr()).qp_num };
@@ -98,7 +98,7 @@ impl ManualQueuePair {
         &self,
         port: &Port,
         local_gid: Gid,
-        psn: u32,
+        initial_psn: u32,
         peer: &QueuePairAddress,
     ) -> io::Result<()> {
         // SAFETY: a plain struct of integers, for which all zeros is valid.
@@ -133,7 +133,7 @@ impl ManualQueuePair {
         // SAFETY: as above.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_RTS;
-        attributes.sq_psn = psn;
+        attributes.sq_psn = initial_psn;
         attributes.timeout = ack_timeout();
         attributes.retry_cnt = RETRIES;
         attributes.rnr_retry = RNR_RETRIES;
@@ -154,8 +154,8 @@ impl ManualQueuePair {
         check(unsafe { ibv_modify_qp(handle.0.as_ptr(), attributes, attribute_mask.0 as i32) })
     }
 
-    /// Posts one work request. The pending operation must own the referenced memory until
-    /// completion.
+    /// Posts one work request. The caller must keep the request's memory alive until the request
+    /// completes.
     pub(super) fn post(&self, request: WorkRequest) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
@@ -184,13 +184,14 @@ impl ManualQueuePair {
     /// more data in either direction.
     pub(super) fn destroy(&self) -> bool {
         if let Some(handle) = self.handle.read().as_ref() {
-            // SAFETY: a live queue pair. The error state makes concurrent posts finish sooner.
+            // SAFETY: a live queue pair. Entering the error state first lets concurrent calls to
+            // `post` return sooner.
             unsafe { enter_error_state(handle.0) };
         }
         // Hold the write lock throughout, so that a concurrent caller cannot return before the
         // queue pair is destroyed.
-        let mut guard = self.handle.write();
-        let Some(handle) = guard.take() else {
+        let mut handle_guard = self.handle.write();
+        let Some(handle) = handle_guard.take() else {
             return true;
         };
         // SAFETY: a live queue pair, destroyed only here.

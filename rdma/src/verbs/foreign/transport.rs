@@ -1,6 +1,6 @@
-//! The queue pair behind a link. It is either a reliable connected (RC) queue pair, which the link
-//! owns and connects once, or a leased dynamically connected (DC) initiator, which connects to its
-//! target on demand.
+//! The queue pair of a link to a third-party client. A reliable connected (RC) queue pair belongs
+//! to the link, and is connected once. A dynamically connected (DC) initiator is leased from a
+//! pool, and connects to its target on demand.
 
 use super::super::ffi::CompletionQueue;
 use super::super::queue_pair::WorkRequest;
@@ -19,7 +19,7 @@ pub(super) enum Transport {
 impl Transport {
     pub(super) fn number(&self) -> u32 {
         match self {
-            Self::Rc(pair, _) => pair.number(),
+            Self::Rc(queue_pair, _) => queue_pair.number(),
             Self::Dc(lease) => lease.initiator.queue_pair.number(),
         }
     }
@@ -36,16 +36,17 @@ impl Transport {
         matches!(self, Self::Dc(_))
     }
 
-    /// May block on address resolution.
+    /// Connects an RC queue pair to `peer`; fails for a DC initiator. May block on address
+    /// resolution.
     pub(super) fn connect(
         &self,
         port: &Port,
         local_gid: Gid,
-        psn: u32,
+        initial_psn: u32,
         peer: &QueuePairAddress,
     ) -> io::Result<()> {
         match self {
-            Self::Rc(pair, _) => pair.connect(port, local_gid, psn, peer),
+            Self::Rc(queue_pair, _) => queue_pair.connect(port, local_gid, initial_psn, peer),
             Self::Dc(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -53,7 +54,7 @@ impl Transport {
     /// Posts one request. The caller must keep the request's memory alive until it completes.
     pub(super) fn post(&self, request: WorkRequest) -> io::Result<()> {
         match self {
-            Self::Rc(pair, _) => pair.post(request),
+            Self::Rc(queue_pair, _) => queue_pair.post(request),
             Self::Dc(lease) => lease.post(&request),
         }
     }
@@ -61,7 +62,7 @@ impl Transport {
     /// Posts a receive without a buffer, to accept immediate data.
     pub(super) fn post_receive(&self, request_id: u64) -> io::Result<()> {
         match self {
-            Self::Rc(pair, _) => pair.post_receive(request_id),
+            Self::Rc(queue_pair, _) => queue_pair.post_receive(request_id),
             Self::Dc(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -71,7 +72,7 @@ impl Transport {
     /// failed.
     pub(super) fn stop(&self, is_idle: bool) -> bool {
         match self {
-            Self::Rc(pair, _) => pair.destroy(),
+            Self::Rc(queue_pair, _) => queue_pair.destroy(),
             Self::Dc(lease) if is_idle => {
                 lease.initiator.queue_pair.set_idle();
                 true

@@ -1,5 +1,5 @@
-//! The device resources behind a grant (a peer's permission to access a memory range), and their
-//! release. See [`window`](super::window) for the rationale.
+//! Holds and releases the device resources of a grant (a peer's permission to access a memory
+//! range). See [`window`](super::window) for the rationale.
 //!
 //! Invariant: the revocation callback runs exactly once, and only after the window is closed. No
 //! thread waits for the callback while holding a lock.
@@ -23,11 +23,11 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct WindowGrant {
     pub(super) link: Weak<VerbsLink>,
     pub(super) binding: Option<Arc<WindowBinding>>,
-    /// A registration for this grant alone, if the device needs one. Deregistered after the window
-    /// is released.
+    /// A registration for this grant alone, if the device needs one. It is deregistered after the
+    /// memory window is released.
     pub(super) region: Option<Region>,
-    /// For memory outside the pool: the registration that the window is bound to. It is dropped
-    /// after the window and before the memory.
+    /// For memory outside the pool: the registration that the window is bound to. The registration
+    /// is dropped after the window and before the memory.
     pub(super) host_registration: Option<Arc<HostRegistration>>,
     pub(super) host: Option<Arc<AdoptedMemory>>,
 }
@@ -42,7 +42,8 @@ pub(super) struct ClosingWindow {
 }
 
 impl ClosingWindow {
-    /// Returns the window to the free list, once the device has invalidated its key.
+    /// Returns the window to the free list. Call this only after the device has invalidated the
+    /// window's key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
         if let Some(mut grant) = self.grant.take()
             && let Some(free_window) = grant
@@ -85,7 +86,8 @@ impl Permission for WindowGrant {
             return drop(closing_window);
         };
         // An invalidation that is queued behind in-flight data can take a long time, so busy-wait
-        // only if no data is in flight. Otherwise the completion task finishes the revocation.
+        // only if no data is in flight. Otherwise the task that polls completions finishes the
+        // revocation.
         if link.post_invalidation(closing_window).is_none()
             && link.state.lock().posted_data_count == 0
         {

@@ -1,11 +1,12 @@
 //! Handling of incoming operations and failed completions.
 //!
 //! Received data is copied out of its slot, and the receive is reposted immediately. The receive's
-//! flow-control credit, however, is returned to the peer only while the receive queue has space. If
-//! the local reader falls behind, the peer runs out of credits and must wait.
+//! flow-control credit, however, is returned to the peer only while the receive queue (of messages
+//! that the application has not read yet) has space. If the local reader falls behind, the peer
+//! runs out of credits and must wait.
 //!
-//! When the local device denies an access by the peer, it reports this locally only by flushing the
-//! posted receives. So if a queue pair is in the error state although no local operation failed, a
+//! When the local device denies a peer's access, the only local sign is that the posted receives
+//! are flushed. So if a queue pair is in the error state although no local operation failed, a
 //! request from the peer caused the error.
 
 use super::state::{Phase, State};
@@ -24,8 +25,8 @@ use std::io;
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
 /// Credits are returned to the peer once this many receives have been consumed.
 ///
-/// More than `DATA_RECEIVES` receives are posted, because a peer sends two kinds of message without
-/// a credit: up to `DATA_RECEIVES / CREDIT_BATCH` credit returns, and its `Bye` (final message).
+/// Two kinds of message need no credit: credit returns (up to `DATA_RECEIVES / CREDIT_BATCH` at a
+/// time) and the final `Bye`. More than `DATA_RECEIVES` receives are therefore posted.
 const CREDIT_BATCH: u32 = 16;
 const _: () = assert!(DATA_RECEIVES / CREDIT_BATCH + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
 
@@ -38,9 +39,9 @@ enum ParsedReceive {
 }
 
 /// Counts a receive that the peer consumed. Returns `None` if the peer had no credit for it.
-/// Receives are reposted immediately, so this check is the only limit on how much data a peer can
-/// make this end buffer.
-fn use_credit(state: &mut State) -> Option<()> {
+/// Receives are reposted immediately, so only this check limits the amount of data that this end
+/// buffers for a peer.
+fn charge_peer_credit(state: &mut State) -> Option<()> {
     state.owed_credits += 1;
     (state.owed_credits <= DATA_RECEIVES).then_some(())
 }
@@ -86,11 +87,11 @@ impl VerbsLink {
                 Some(parsed) => parsed,
                 None => {
                     drop(state);
-                    return self.reject(OperationError::RemoteOperation);
+                    return self.reject_peer(OperationError::RemoteOperation);
                 }
             }
         };
-        let is_data = !matches!(parsed_receive, ParsedReceive::CreditsOnly);
+        let may_owe_credits = !matches!(parsed_receive, ParsedReceive::CreditsOnly);
         match parsed_receive {
             ParsedReceive::Complete(received) if self.pair.error().is_none() => {
                 self.pair.receive_queue.push(received);
@@ -98,7 +99,7 @@ impl VerbsLink {
             ParsedReceive::Bye(bye) => self.on_peer_bye(bye),
             ParsedReceive::Complete(_) | ParsedReceive::Fragment | ParsedReceive::CreditsOnly => {}
         }
-        if is_data {
+        if may_owe_credits {
             self.return_credits();
         }
         if credits > 0 {
@@ -106,8 +107,8 @@ impl VerbsLink {
         }
     }
 
-    /// Parses a receive slot into its content and piggybacked credits. Returns `None` on a protocol
-    /// violation.
+    /// Parses a completed receive. Returns its content and the number of credits piggybacked on it.
+    /// Returns `None` on a protocol violation.
     fn parse_receive(
         &self,
         state: &mut State,
@@ -118,7 +119,7 @@ impl VerbsLink {
             // SAFETY: a completion with immediate data has this member set.
             let value =
                 u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
-            use_credit(state)?;
+            charge_peer_credit(state)?;
             let bytes = completion.byte_len;
             return Some((
                 ParsedReceive::Complete(Received::Immediate { value, bytes }),
@@ -140,7 +141,7 @@ impl VerbsLink {
             Kind::Credits => ParsedReceive::CreditsOnly,
             Kind::Bye(bye) => ParsedReceive::Bye(bye),
             Kind::Fragment { last } => {
-                use_credit(state)?;
+                charge_peer_credit(state)?;
                 if state.partial_message.len() + payload.len() > self.pair.message_bytes_max() {
                     return None;
                 }
@@ -191,21 +192,21 @@ impl VerbsLink {
     }
 
     /// Fails the connection because the peer violated the protocol or its access rights.
-    fn reject(&self, error: OperationError) {
+    fn reject_peer(&self, error: OperationError) {
         self.fail(ConnectionError::Rejected(error), OperationError::Flushed);
     }
 
     fn on_receive_failed(&self, completion_status: status::Type) {
         match completion_status {
             status::IBV_WC_WR_FLUSH_ERR | status::IBV_WC_REM_ACCESS_ERR => self.on_flushed(),
-            _ => self.reject(OperationError::RemoteOperation),
+            _ => self.reject_peer(OperationError::RemoteOperation),
         }
         self.task_notify.notify_one();
     }
 
-    /// Handles a failed work request on the send queue. `is_operation` is false for a control
-    /// request. If it is true, the request belongs to the oldest outstanding operation.
-    pub(super) fn on_send_failed(&self, completion_status: status::Type, is_operation: bool) {
+    /// Handles a failed work request on the send queue. `is_data_request` is true if the request
+    /// belongs to the oldest outstanding operation, and false for a control request.
+    pub(super) fn on_send_failed(&self, completion_status: status::Type, is_data_request: bool) {
         let error = match completion_status {
             status::IBV_WC_WR_FLUSH_ERR => {
                 self.on_flushed();
@@ -228,7 +229,7 @@ impl VerbsLink {
         };
         self.fail(
             reason,
-            if is_operation {
+            if is_data_request {
                 error
             } else {
                 OperationError::Flushed
@@ -241,6 +242,6 @@ impl VerbsLink {
     /// Unless a local operation has already failed, the cause is a peer request that the device
     /// rejected.
     fn on_flushed(&self) {
-        self.reject(OperationError::RemoteAccess);
+        self.reject_peer(OperationError::RemoteAccess);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Teardown order:
 //!
-//! 1. Wait briefly for the `Bye` and the requests posted before it to complete.
+//! 1. Wait briefly for the `Bye` (the final message) and all earlier requests to complete.
 //! 2. Disconnect, which moves the queue pair to the error state.
 //! 3. Wait for the device to flush outstanding requests.
 //! 4. Release the grants' windows.
@@ -51,7 +51,8 @@ impl VerbsLink {
             ConnectionError::Rejected(error @ OperationError::RemoteOperation) => {
                 Some(Bye::ReceiverError(error))
             }
-            // The queue pair is in the error state, or the peer is no longer listening.
+            // No `Bye` can be delivered: the queue pair is in the error state, or the peer is no
+            // longer receiving.
             ConnectionError::PeerClosed
             | ConnectionError::PeerGone
             | ConnectionError::Operation(_)
@@ -64,10 +65,10 @@ impl VerbsLink {
 
     /// Wakes the connection's task if a new grant expires before the task's next wakeup.
     pub(crate) fn schedule_expiry(&self, expires_in: Duration) {
-        let is_sooner = Instant::now()
+        let expires_before_wakeup = Instant::now()
             .checked_add(expires_in)
             .is_some_and(|expiry| expiry < *self.next_wakeup.lock());
-        if is_sooner {
+        if expires_before_wakeup {
             self.task_notify.notify_one();
         }
     }
@@ -89,8 +90,8 @@ impl VerbsLink {
         }
     }
 
-    /// Returns the deadline by which the oldest queued operation must get a credit, if it is
-    /// waiting for one.
+    /// If the oldest queued operation is waiting for a flow-control credit, returns when that wait
+    /// times out.
     fn credit_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
         let timeout = tunables.receiver_not_ready_delay * (tunables.receiver_not_ready_retries + 1);
@@ -127,7 +128,8 @@ impl VerbsLink {
         drop(unclosed_windows);
         self.queue_pair.destroy();
         self.device.links.remove(self.number);
-        // Work requests that were not flushed can no longer execute.
+        // The queue pair is destroyed, so even work requests that were not flushed can no longer
+        // execute.
         let (failed_operations, posted_requests) = {
             let mut state = self.state.lock();
             (
@@ -135,8 +137,8 @@ impl VerbsLink {
                 std::mem::take(&mut state.posted_requests),
             )
         };
-        for entry in &posted_requests {
-            if let PostedKind::Bind(binding) = &entry.kind {
+        for posted_request in &posted_requests {
+            if let PostedKind::Bind(binding) = &posted_request.kind {
                 binding.mark_completed();
             }
         }
@@ -154,8 +156,8 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
             link.probe();
             next_probe_at = Instant::now() + probe_interval;
         }
-        // Publish a provisional wakeup time before scanning the grants. A grant that is created
-        // during the scan and expires before that time then wakes this task again.
+        // Publish a provisional wakeup time before scanning the grants. If a grant is created
+        // during the scan and expires before that time, `schedule_expiry` wakes this task again.
         *link.next_wakeup.lock() = next_probe_at;
         let next_grant_expiry = link.pair.grants.revoke_expired_on_device();
         link.check_credit_timeout();

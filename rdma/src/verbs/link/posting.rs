@@ -1,8 +1,8 @@
 //! Posts queued work requests to the device, in order and from one thread at a time. Posting stops
 //! when the send queue is full or credits run out.
 //!
-//! On a software device the posting thread copies the data, so large posts run on a blocking
-//! thread.
+//! On a software RDMA device, such as Soft-RoCE, the posting thread copies the data, so large posts
+//! run on a blocking thread.
 //!
 //! Invariant: a work request is added to `posted_requests` before it is passed to the device.
 
@@ -82,8 +82,8 @@ impl VerbsLink {
         self.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
     }
 
-    /// Moves as many queued requests as the device has space for into `posted_requests` and
-    /// `chain`.
+    /// Moves queued requests into `posted_requests` and `chain`, as long as the device's send queue
+    /// has space.
     fn build_chain(&self, state: &mut State, chain: &mut Vec<WorkRequest>) {
         while chain.len() < CHAIN_LENGTH_MAX
             && state.phase != Phase::Closed
@@ -109,7 +109,7 @@ impl VerbsLink {
                         }
                         credits => (
                             PostedKind::ReturnCredits,
-                            inline_send(
+                            prepare_inline_send(
                                 Header {
                                     kind: Kind::Credits,
                                     credits,
@@ -137,7 +137,7 @@ impl VerbsLink {
                 }
                 ControlRequest::Bye(bye) => (
                     PostedKind::Bye,
-                    inline_send(
+                    prepare_inline_send(
                         Header {
                             kind: Kind::Bye(bye),
                             credits: 0,
@@ -156,8 +156,8 @@ impl VerbsLink {
             self.push_request(state, chain, posted_request, work_kind);
         }
         state.credit_wait_started_at = state.credit_wait_started_at.filter(|_| state.credits == 0);
-        // Control requests go first, so that a message cannot reach the peer before the window that
-        // it refers to is bound.
+        // Control requests go first, so that a memory window is bound before the peer receives a
+        // message that refers to it.
         while chain.len() < CHAIN_LENGTH_MAX
             && state.control_queue.is_empty()
             && state.phase == Phase::Open
@@ -228,8 +228,8 @@ impl VerbsLink {
                 (
                     slot,
                     slot.map_or_else(
-                        || inline_send(header, bytes),
-                        |slot| self.send_from_slot(slot, header, bytes),
+                        || prepare_inline_send(header, bytes),
+                        |slot| self.prepare_send_from_slot(slot, header, bytes),
                     ),
                 )
             }
@@ -280,7 +280,7 @@ impl VerbsLink {
         std::mem::take(&mut state.owed_credits) as u16
     }
 
-    fn send_from_slot(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
+    fn prepare_send_from_slot(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
         // SAFETY: the slot was free, and this request owns it until completion.
         let written_bytes = unsafe { self.message_slots.fill(slot, [&header.encode(), payload]) };
         let local = LocalBuffer {
@@ -292,7 +292,7 @@ impl VerbsLink {
     }
 }
 
-fn inline_send(header: Header, payload: &[u8]) -> WorkKind {
+fn prepare_inline_send(header: Header, payload: &[u8]) -> WorkKind {
     let mut bytes = [0; INLINE_BYTES];
     let length = HEADER_BYTES + payload.len();
     bytes[..HEADER_BYTES].copy_from_slice(&header.encode());

@@ -40,7 +40,8 @@ pub(super) struct State {
     /// Number of consumed local receives whose credits have not been returned to the peer.
     pub(super) owed_credits: u32,
     pub(super) is_credit_return_queued: bool,
-    /// When the oldest queued operation started to wait for a credit, if nothing else blocks it.
+    /// When the oldest queued operation started to wait for a credit. Set only if nothing else
+    /// blocks that operation.
     pub(super) credit_wait_started_at: Option<Instant>,
     /// Number of receives posted to the device.
     pub(super) posted_receive_count: usize,
@@ -97,8 +98,8 @@ pub(super) struct PostedRequest {
     pub(super) last_completed_sequence: u64,
     pub(super) sequence: u64,
     pub(super) slot: Option<usize>,
-    /// Whether the device reports this request's completion. Such a completion also covers all
-    /// earlier requests.
+    /// Whether the device reports this request's completion. That completion implies that all
+    /// earlier requests have completed too.
     pub(super) signalled: bool,
     pub(super) kind: PostedKind,
 }
@@ -140,15 +141,16 @@ impl State {
         self.posted_requests.is_empty() && self.posted_receive_count == 0 && !self.is_posting
     }
 
-    /// Returns whether the device has yet to report the completion of some operation. Requests
-    /// after the last signalled one produce no completion, and are ignored.
+    /// Returns whether a completion is still expected for any data request. Ignores requests that
+    /// were posted after the last signalled one, because they produce no completion.
     pub(super) fn expects_operation_completion(&self) -> bool {
-        let mut reportable_requests = self
+        let mut requests_up_to_last_signalled = self
             .posted_requests
             .iter()
             .rev()
-            .skip_while(|entry| !entry.signalled);
-        reportable_requests.any(|entry| matches!(entry.kind, PostedKind::Data))
+            .skip_while(|posted_request| !posted_request.signalled);
+        requests_up_to_last_signalled
+            .any(|posted_request| matches!(posted_request.kind, PostedKind::Data))
     }
 }
 
@@ -158,11 +160,11 @@ impl State {
     /// without holding the state lock.
     pub(super) fn retire(
         &mut self,
-        entry: PostedRequest,
+        posted_request: PostedRequest,
         was_executed: bool,
     ) -> Option<ClosingWindow> {
-        self.free_send_slots.extend(entry.slot);
-        match entry.kind {
+        self.free_send_slots.extend(posted_request.slot);
+        match posted_request.kind {
             PostedKind::Data => self.posted_data_count -= 1,
             PostedKind::Bind(binding) => binding.mark_completed(),
             PostedKind::Unbind(window) if was_executed => return Some(window),
@@ -179,7 +181,8 @@ impl State {
             .into_iter()
             .filter_map(|request| match request {
                 ControlRequest::Unbind(window) => Some(window),
-                // The binding was never posted, so release its waiters.
+                // The binding was never posted, so mark it completed to unblock any thread that
+                // waits for it.
                 ControlRequest::Bind(binding) => {
                     binding.mark_completed();
                     None

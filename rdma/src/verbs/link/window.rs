@@ -1,20 +1,20 @@
-//! Grants on a device. Each grant is a type 2 memory window bound to exactly one range, one queue
-//! pair and one access right.
+//! Grants that the RDMA device enforces. Each grant is a type 2 memory window bound to exactly one
+//! range, one queue pair and one access right.
 //!
 //! A window is bound by a work request on the connection itself, so a message posted later cannot
 //! overtake the binding. However, the peer may learn the grant's key through another channel, so
 //! the caller also waits briefly for the binding to complete.
 //!
 //! Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that request completes, no
-//! access is in progress or can succeed, and the window is reused for a later grant on the
-//! connection.
+//! access is in progress, and no new access can succeed. The window is then reused for a later
+//! grant on the same connection.
 //!
 //! Windows are allocated during connection setup, reused, and freed during teardown. On hardware,
 //! allocating or freeing one is a firmware command that takes longer than a small transfer
 //! (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` call the kernel).
 //!
-//! A closed connection executes no work requests. Its windows are closed by deallocating them,
-//! which waits for accesses in progress.
+//! A closed connection executes no work requests. Its windows are therefore closed by deallocation,
+//! which blocks until accesses in progress have finished.
 //!
 //! Invariant: neither a window nor its memory is released until its binding has been executed,
 //! flushed or cancelled.
@@ -60,8 +60,8 @@ impl VerbsLink {
         free_window.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
     }
 
-    /// Grants the peer one kind of access to exactly this range of the pool or of caller-owned
-    /// memory.
+    /// Grants the peer read or write access to exactly this range. The range lies in the pool, or
+    /// in `host_memory` if that is given.
     pub(crate) fn open_window(
         &self,
         address: u64,
@@ -113,7 +113,7 @@ impl VerbsLink {
             .as_ref()
             .is_some_and(|host| host.dma_buf().is_some());
         // Windows cannot be bound to a DMA-BUF, because the kernel rejects the window-binding
-        // access flag when it registers one (`UVERBS_METHOD_REG_DMABUF_MR` in
+        // access flag when it registers a DMA-BUF (`UVERBS_METHOD_REG_DMABUF_MR` in
         // uverbs_std_types_mr.c).
         let method = if is_dma_buf {
             GrantMethod::Region
@@ -131,7 +131,7 @@ impl VerbsLink {
                 } else {
                     Access::LocalReadAndWindows
                 };
-                grant.region = Some(self.register(&grant, address, bytes, access)?);
+                grant.region = Some(self.register_range(&grant, address, bytes, access)?);
             }
             (GrantMethod::Region, _) => {
                 let access = match right {
@@ -139,7 +139,7 @@ impl VerbsLink {
                     AccessRight::Read => Access::RemoteReadOfReadOnlyMemory,
                     AccessRight::Write => Access::RemoteWrite,
                 };
-                let region = self.register(&grant, address, bytes, access)?;
+                let region = self.register_range(&grant, address, bytes, access)?;
                 let key = u64::from(region.remote_key());
                 grant.region = Some(region);
                 return Ok(GrantKey::Device(key, Box::new(grant)));
@@ -161,7 +161,7 @@ impl VerbsLink {
 
     /// Registers exactly this range. The caller must store the returned region in `grant`, which
     /// keeps the memory alive.
-    fn register(
+    fn register_range(
         &self,
         grant: &WindowGrant,
         address: u64,
@@ -184,11 +184,11 @@ impl VerbsLink {
                 access,
             );
         }
-        let memory = base.as_ptr().wrapping_add(offset);
+        let range_start = base.as_ptr().wrapping_add(offset);
         // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in
         // caller-owned memory, which `grant` keeps alive. The region and its window are dropped
         // before that memory.
-        unsafe { Region::register(&device.domain, memory, bytes as usize, address, access) }
+        unsafe { Region::register(&device.domain, range_start, bytes as usize, address, access) }
     }
 
     pub(super) fn spin_time(&self) -> Duration {
@@ -209,8 +209,8 @@ impl VerbsLink {
         }
     }
 
-    /// Queues the invalidation of a window. If the connection has ended and so executes no more
-    /// requests, returns the window to the caller instead.
+    /// Queues the invalidation of a window. If the connection has ended, the device executes no
+    /// more requests, so the window is returned to the caller instead.
     pub(super) fn post_invalidation(&self, closing_window: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();

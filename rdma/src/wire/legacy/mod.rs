@@ -1,14 +1,14 @@
-//! **Legacy: only for peers of release be64bb09**, which encrypt but do not speak TLS. Remove this
-//! module when that release is no longer supported.
+//! **Legacy: only for peers of release be64bb09**, which encrypt their connections without using
+//! TLS. Remove this module when that release is no longer supported.
 //!
 //! Key agreement with forward secrecy: the shared keys cannot be derived from any stored secret.
 //!
 //! ```text
 //! secret           = HKDF-SHA256, extract: salt = session key of the handshake, input = X25519 of both nonces
-//! initiator's      = expand(secret, "initiator to acceptor")     32 bytes, for data that the initiator sends
-//! acceptor's       = expand(secret, "acceptor to initiator")
+//! initiator secret = expand(secret, "initiator to acceptor")     32 bytes, for data that the initiator sends
+//! acceptor secret  = expand(secret, "acceptor to initiator")
 //! binding          = expand(secret, "binding")                   channel binding for logins over this connection
-//! over shm, verbs  = expand(secret, "written by the initiator"), expand(secret, "written by the acceptor") in addition to the first two
+//! over shm, verbs  = expand(secret, "written by the initiator"), expand(secret, "written by the acceptor") in addition to the initiator and acceptor secrets
 //! ```
 //!
 //! The session key is derived from the cluster key and both nonces, so a peer without the cluster

@@ -1,4 +1,4 @@
-//! The record layer of release be64bb09.
+//! The format of encrypted records that release be64bb09 uses in place of TLS.
 //!
 //! ```text
 //! 0 plain-text length (4), 1 to 16,384   4 AES-256-GCM ciphertext   … tag (16)
@@ -90,9 +90,9 @@ pub struct Opener {
     keys: RecordKeys,
     buffer: Box<[u8]>,
     /// The range of `buffer` that is received but not yet decrypted.
-    received: Range<usize>,
+    ciphertext_range: Range<usize>,
     /// The range of `buffer` that is decrypted but not yet consumed. It precedes
-    /// `received`.
+    /// `ciphertext_range`.
     plaintext_range: Range<usize>,
 }
 
@@ -103,7 +103,7 @@ impl Opener {
         Self {
             keys,
             buffer,
-            received: 0..0,
+            ciphertext_range: 0..0,
             plaintext_range: 0..0,
         }
     }
@@ -116,18 +116,18 @@ impl Opener {
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<&[u8]> {
         while self.plaintext_range.is_empty() && !self.open_next_record()? {
-            self.buffer.copy_within(self.received.clone(), 0);
-            self.received = 0..self.received.len();
-            match receive(&mut self.buffer[self.received.end..])? {
-                0 if self.received.is_empty() => return Ok(&[]),
+            self.buffer.copy_within(self.ciphertext_range.clone(), 0);
+            self.ciphertext_range = 0..self.ciphertext_range.len();
+            match receive(&mut self.buffer[self.ciphertext_range.end..])? {
+                0 if self.ciphertext_range.is_empty() => return Ok(&[]),
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                received_len => self.received.end += received_len,
+                received_len => self.ciphertext_range.end += received_len,
             }
         }
         Ok(&self.buffer[self.plaintext_range.clone()])
     }
 
-    /// Marks `bytes` bytes returned by [`Opener::fill`] as consumed.
+    /// Marks the first `bytes` bytes of the slice that [`Opener::fill`] returned as consumed.
     pub fn consume(&mut self, bytes: usize) {
         self.plaintext_range.start =
             (self.plaintext_range.start + bytes).min(self.plaintext_range.end);
@@ -135,7 +135,7 @@ impl Opener {
 
     /// Decrypts the next record. Returns false if it has not been fully received.
     fn open_next_record(&mut self) -> io::Result<bool> {
-        let ciphertext = &mut self.buffer[self.received.clone()];
+        let ciphertext = &mut self.buffer[self.ciphertext_range.clone()];
         let Some((header, rest)) = ciphertext.split_first_chunk_mut::<HEADER_BYTES>() else {
             return Ok(false);
         };
@@ -149,9 +149,9 @@ impl Opener {
         let (key, nonce) = self.keys.next_key_and_nonce();
         key.open_in_place(nonce, Aad::from(*header), record)
             .map_err(|_| authentication_error())?;
-        let start = self.received.start + HEADER_BYTES;
+        let start = self.ciphertext_range.start + HEADER_BYTES;
         self.plaintext_range = start..start + plaintext_len;
-        self.received.start += plaintext_len + OVERHEAD_BYTES;
+        self.ciphertext_range.start += plaintext_len + OVERHEAD_BYTES;
         Ok(true)
     }
 }
@@ -176,7 +176,11 @@ mod tests {
     }
 
     /// Decrypts the whole stream, receiving at most `max_read_bytes` bytes at a time.
-    fn open(opener: &mut Opener, mut stream: &[u8], max_read_bytes: usize) -> io::Result<Vec<u8>> {
+    fn decrypt_stream(
+        opener: &mut Opener,
+        mut stream: &[u8],
+        max_read_bytes: usize,
+    ) -> io::Result<Vec<u8>> {
         let mut plaintext = Vec::new();
         loop {
             let chunk_plaintext = opener.fill(|buf| {
@@ -200,22 +204,22 @@ mod tests {
 
         #[test]
         fn any_split_of_writes_and_reads_round_trips(
-            parts in prop::collection::vec(0usize..40_000, 1..6), limit in 1usize..100_000, chunk in 1usize..200_000,
+            parts in prop::collection::vec(0usize..40_000, 1..6), limit in 1usize..100_000, max_read_bytes in 1usize..200_000,
         ) {
             let parts: Vec<Vec<u8>> = parts.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
             let plaintext = parts.concat();
             let ((mut sealer, mut opener), mut stream, mut total_consumed) = (cipher_pair(), Vec::new(), 0);
             while total_consumed < plaintext.len() {
-                let rest = parts.iter().scan(total_consumed, |skip, part| {
-                    let skipped = part.len().min(*skip);
-                    *skip -= skipped;
-                    Some(&part[skipped..])
+                let rest = parts.iter().scan(total_consumed, |bytes_to_skip, part| {
+                    let skipped_bytes = part.len().min(*bytes_to_skip);
+                    *bytes_to_skip -= skipped_bytes;
+                    Some(&part[skipped_bytes..])
                 });
                 let consumed = sealer.seal(rest, limit, &mut stream);
                 prop_assert!(consumed > 0 && consumed < limit + PLAIN_BYTES_MAX);
                 total_consumed += consumed;
             }
-            prop_assert_eq!(open(&mut opener, &stream, chunk).unwrap(), plaintext);
+            prop_assert_eq!(decrypt_stream(&mut opener, &stream, max_read_bytes).unwrap(), plaintext);
         }
 
         #[test]
@@ -223,7 +227,7 @@ mod tests {
             let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut stream);
             stream[position.index(1020)] ^= 1 << bit;
-            prop_assert!(open(&mut opener, &stream, usize::MAX).is_err());
+            prop_assert!(decrypt_stream(&mut opener, &stream, usize::MAX).is_err());
         }
     }
 
@@ -235,23 +239,24 @@ mod tests {
             sealer.seal([&[number as u8; 100][..]], usize::MAX, &mut record);
             record
         });
-        let open_in_order = |order: &[usize]| {
+        let decrypt_in_order = |order: &[usize]| {
             let stream: Vec<u8> = order
                 .iter()
                 .flat_map(|number| records[*number].clone())
                 .collect();
-            open(&mut cipher_pair().1, &stream, usize::MAX).map(|plaintext| plaintext.len())
+            decrypt_stream(&mut cipher_pair().1, &stream, usize::MAX)
+                .map(|plaintext| plaintext.len())
         };
-        assert_eq!(open_in_order(&[0, 1, 2]).unwrap(), 300);
+        assert_eq!(decrypt_in_order(&[0, 1, 2]).unwrap(), 300);
         for order in [&[0, 2][..], &[0, 0], &[1, 0], &[0, 1, 1]] {
             assert_eq!(
-                open_in_order(order).unwrap_err().kind(),
+                decrypt_in_order(order).unwrap_err().kind(),
                 io::ErrorKind::InvalidData,
                 "{order:?}"
             );
         }
         let truncation_error =
-            open(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
+            decrypt_stream(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
         assert_eq!(truncation_error.kind(), io::ErrorKind::UnexpectedEof);
     }
 
@@ -263,11 +268,14 @@ mod tests {
         for part in [b"last", b"next", b"more"] {
             sealer.seal([&part[..]], usize::MAX, &mut stream);
         }
-        assert_eq!(open(&mut opener, &stream, 5).unwrap(), b"lastnextmore");
+        assert_eq!(
+            decrypt_stream(&mut opener, &stream, 5).unwrap(),
+            b"lastnextmore"
+        );
         let (_, mut unrotated_opener) = cipher_pair();
         unrotated_opener.keys.next_record_number = RECORDS_PER_KEY + 1;
         assert!(
-            open(&mut unrotated_opener, &stream[48..], 5).is_err(),
+            decrypt_stream(&mut unrotated_opener, &stream[48..], 5).is_err(),
             "the first key should not decrypt the last record"
         );
     }

@@ -1,4 +1,4 @@
-//! Tests that run with the mock RDMA NIC (the card); see the parent module.
+//! Tests that need the mock RDMA NIC. The tests in the parent module run them in a child process.
 
 use super::super::{
     DC_TOKEN, TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok,
@@ -25,7 +25,7 @@ use tenfour_s3::HttpConfig;
 const DEFAULT_DC_KEY: &str = "0xffeeddcc";
 const GATEWAY_POOL_BYTES: usize = 32 << 20;
 
-async fn start(token_config: TokenConfig) -> ModelServer {
+async fn start_server(token_config: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     // Use a short timeout for unresponsive peers.
@@ -66,19 +66,19 @@ async fn wait_until_idle(server: &ModelServer) {
 struct Client {
     process: Child,
     stdout: BufReader<ChildStdout>,
-    memory: NamedTempFile,
+    memory_file: NamedTempFile,
     token: String,
 }
 
 impl Client {
     fn start(bytes: &[u8], dc_key: &str) -> Self {
-        let mut memory = NamedTempFile::new().unwrap();
-        memory.write_all(bytes).unwrap();
+        let mut memory_file = NamedTempFile::new().unwrap();
+        memory_file.write_all(bytes).unwrap();
         let mut process = Command::new(std::env::var_os(CLIENT_PATH_ENV).expect(
             "TENFOUR_DC_CLIENT is not set; the parent test sets it to the client program's path",
         ));
         let process = process
-            .arg(memory.path())
+            .arg(memory_file.path())
             .arg(dc_key)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
@@ -89,7 +89,7 @@ impl Client {
         Self {
             process,
             stdout,
-            memory,
+            memory_file,
             token: token.trim().to_owned(),
         }
     }
@@ -98,21 +98,21 @@ impl Client {
         Self::start(bytes, DEFAULT_DC_KEY)
     }
 
-    /// Sends a command to the client process. Returns how many DC initiators the mock card has
+    /// Sends a command to the client process. Returns how many DC initiators the mock NIC has
     /// created so far, and how many it has reset.
     fn send_command(&mut self, command: &str) -> (u32, u32) {
         writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
-        let numbers: Vec<u32> = line
+        let counts: Vec<u32> = line
             .split_whitespace()
             .map(|number| number.parse().unwrap())
             .collect();
-        (numbers[0], numbers[1])
+        (counts[0], counts[1])
     }
 
-    fn memory(&self) -> Vec<u8> {
-        std::fs::read(self.memory.path()).unwrap()
+    fn read_memory(&self) -> Vec<u8> {
+        std::fs::read(self.memory_file.path()).unwrap()
     }
 
     /// Returns the client's token with one of its colon-separated fields replaced.
@@ -122,7 +122,7 @@ impl Client {
         fields.join(":")
     }
 
-    /// Stops the client process, and asserts that it leaked none of the card's resources.
+    /// Stops the client process, and asserts that it leaked none of the mock NIC's resources.
     fn stop(mut self) {
         drop(self.process.stdin.take());
         assert!(self.process.wait().unwrap().success());
@@ -182,7 +182,7 @@ async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
     );
 }
 
-async fn assert_all_ok(server: &ModelServer, requests: Vec<TestRequest>) {
+async fn send_all_ok(server: &ModelServer, requests: Vec<TestRequest>) {
     let responses = join_all(requests.iter().map(|request| request.send(server.address))).await;
     assert!(
         responses
@@ -212,9 +212,9 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
             "200",
             size,
         );
-        let memory = receiver.memory();
+        let received_bytes = receiver.read_memory();
         assert!(
-            memory[..size] == bytes && memory[size..] == [0; 5],
+            received_bytes[..size] == bytes && received_bytes[size..] == [0; 5],
             "GET of {size} bytes"
         );
         sender.stop();
@@ -293,9 +293,9 @@ mod ethernet {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
-    async fn dell_descriptor_headers_are_served() {
-        let server = start(TokenConfig::default()).await;
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
+    async fn dell_descriptor_headers_are_accepted() {
+        let server = start_server(TokenConfig::default()).await;
         for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
             let (sender, receiver) = (
                 Client::with_memory(header.as_bytes()),
@@ -312,7 +312,7 @@ mod ethernet {
                 &server,
             )
             .await;
-            assert_eq!(receiver.memory(), header.as_bytes());
+            assert_eq!(receiver.read_memory(), header.as_bytes());
             assert!(
                 !response.headers.contains_key(header),
                 "the descriptor must not be stored"
@@ -324,9 +324,9 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn objects_of_every_size_round_trip() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         round_trip_objects(&server, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;
         let counters = server.tokens.counters();
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
@@ -349,7 +349,7 @@ mod ethernet {
             "206",
             5,
         );
-        assert_eq!(receiver.memory(), b"world...");
+        assert_eq!(receiver.read_memory(), b"world...");
         assert_eq!(
             outcome(
                 &get_request("/photos/k", &receiver.token)
@@ -405,9 +405,9 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn transfer_with_unregistered_memory_fails_and_initiator_recovers() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         let mut client = Client::with_memory(&pattern(1, 100_000));
         let counts_before = client.send_command("count");
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
@@ -463,9 +463,9 @@ mod ethernet {
             .0,
             500
         );
-        // Each of the 8 failures resets a DC initiator. Up to 2 new initiators are allowed: an
-        // initiator that has just finished may not be back in the pool when the next request
-        // arrives.
+        // Each of the 8 failures resets a DC initiator. The gateway may also create up to 2 new
+        // initiators, because one that has just finished may not be back in the pool when the next
+        // request arrives.
         let counts_after = client.send_command("count");
         assert!(
             counts_after.1 - counts_before.1 == 8 && counts_after.0 - counts_before.0 <= 2,
@@ -488,7 +488,7 @@ mod ethernet {
             .0,
             500
         );
-        let custom_key_server = start(TokenConfig {
+        let custom_key_server = start_server(TokenConfig {
             dc_key: 0x1234,
             ..TokenConfig::default()
         })
@@ -511,9 +511,9 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn unresponsive_client_fails_only_its_own_transfer() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         let mut stalled_client = Client::with_memory(&pattern(1, 3 << 20));
         let (sender, receiver) = (
             Client::with_memory(&pattern(2, 1 << 20)),
@@ -543,7 +543,7 @@ mod ethernet {
             "200",
             1 << 20,
         );
-        assert!(receiver.memory() == pattern(2, 1 << 20));
+        assert!(receiver.read_memory() == pattern(2, 1 << 20));
         let (put_response, get_response) = stalled_requests.await.unwrap();
         assert_eq!(
             outcome(&put_response),
@@ -583,24 +583,27 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn concurrent_clients_get_separate_initiators() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         let clients: Vec<Client> = (0..24)
             .map(|i| Client::with_memory(&pattern(i, 700_000)))
             .collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
             let puts = puts.map(|(i, client)| put_request(&format!("/photos/{i}"), &client.token));
-            assert_all_ok(&server, puts.collect()).await;
+            send_all_ok(&server, puts.collect()).await;
             // Each client reads its neighbour's object.
             let gets = clients.iter().enumerate();
             let gets =
                 gets.map(|(i, client)| get_request(&format!("/photos/{}", i ^ 1), &client.token));
-            assert_all_ok(&server, gets.collect()).await;
+            send_all_ok(&server, gets.collect()).await;
         }
         for (i, client) in clients.into_iter().enumerate() {
-            assert!(client.memory() == pattern(i as u64 ^ 1, 700_000), "{i}");
+            assert!(
+                client.read_memory() == pattern(i as u64 ^ 1, 700_000),
+                "{i}"
+            );
             client.stop();
         }
         wait_until_idle(&server).await;
@@ -608,11 +611,11 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn dc_targets_in_other_networks_are_declined() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         let client = Client::with_memory(b"hello");
-        // A DC target on InfiniBand, while the gateway's card is on Ethernet.
+        // A DC target on InfiniBand, while the gateway's NIC is on Ethernet.
         let lid_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
         assert_declined(&server, &lid_token, "Ethernet").await;
         assert_declined(
@@ -650,9 +653,9 @@ mod infiniband {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn dc_target_is_reached_by_lid() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         round_trip_objects(&server, &[5, 2 << 20]).await;
         let client = Client::with_memory(b"hello");
         let token_without_gid = client.token_with_field(5, "0");
@@ -667,13 +670,13 @@ mod infiniband {
     }
 }
 
-mod lacking {
+mod without_dc_support {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn every_descriptor_is_declined() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         assert_declined(&server, DC_TOKEN, "mlx5").await;
         wait_until_idle(&server).await;
         server.stop().await;
@@ -687,17 +690,17 @@ mod cuobject {
     struct CuObjectClient {
         process: Child,
         stdout: BufReader<ChildStdout>,
-        memory: NamedTempFile,
+        memory_file: NamedTempFile,
     }
 
     impl CuObjectClient {
         fn start(bytes: &[u8]) -> Self {
-            let mut memory = NamedTempFile::new().unwrap();
-            memory.write_all(bytes).unwrap();
+            let mut memory_file = NamedTempFile::new().unwrap();
+            memory_file.write_all(bytes).unwrap();
             let program = std::env::var_os(CLIENT_PATH_ENV)
                 .expect("TENFOUR_DC_CLIENT must be the path of the client program that tools/check-cuobject builds");
             let process = Command::new(program)
-                .arg(memory.path())
+                .arg(memory_file.path())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn();
@@ -706,7 +709,7 @@ mod cuobject {
             Self {
                 process,
                 stdout,
-                memory,
+                memory_file,
             }
         }
 
@@ -741,16 +744,16 @@ mod cuobject {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs NVIDIA's library and the mock card: tools/check-cuobject"]
+    #[ignore = "needs NVIDIA's library and the mock NIC: tools/check-cuobject"]
     async fn cuobject_puts_and_gets_over_rdma() {
-        let server = start(TokenConfig::default()).await;
+        let server = start_server(TokenConfig::default()).await;
         let bytes = pattern(3, 3_000_000);
         let mut sender = CuObjectClient::start(&bytes);
         assert_eq!(sender.transfer(&server, "put").await, "= 3000000");
         let mut receiver = CuObjectClient::start(&vec![0; bytes.len()]);
         assert_eq!(receiver.transfer(&server, "get").await, "= 3000000");
         assert_eq!(receiver.send_command("save"), "=");
-        assert!(std::fs::read(receiver.memory.path()).unwrap() == bytes);
+        assert!(std::fs::read(receiver.memory_file.path()).unwrap() == bytes);
         for mut client in [sender, receiver] {
             drop(client.process.stdin.take());
             assert!(client.process.wait().unwrap().success());

@@ -1,8 +1,8 @@
 //! Tests of clients that use a dynamically connected (DC) target, as cuObject does.
 //!
-//! No hardware is needed. `card.c` mocks the RDMA NIC (the card) and its libraries: it moves real
-//! data between processes, and checks every field, state and key. Each test here starts a child
-//! test process with the mock preloaded. Each client runs in a process of its own (`client.c`).
+//! No hardware is needed. `card.c` mocks the RDMA NIC and its libraries. The mock moves real data
+//! between processes, and checks every field, state and key. Each test here starts a child test
+//! process with the mock preloaded. Each client runs in a process of its own (`client.c`).
 
 mod card;
 
@@ -32,8 +32,8 @@ fn compile(output_path: &Path, arguments: &[&str]) {
     );
 }
 
-/// Runs the tests in the submodule `module` of [`card`], with a mock card of the given `kind`.
-fn run_with_mock_card(kind: &str, module: &str) {
+/// Runs the tests in the submodule `module` of [`card`], with a mock NIC of the given `nic_kind`.
+fn run_with_mock_nic(nic_kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
     let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };
     let library = path_in_dir("libmlx5.so.1");
@@ -59,7 +59,7 @@ fn run_with_mock_card(kind: &str, module: &str) {
     command
         .env("LD_PRELOAD", &library)
         .env("TENFOUR_FABRIC", path_in_dir("fabric"))
-        .env("TENFOUR_CARD", kind);
+        .env("TENFOUR_CARD", nic_kind);
     let output = command
         .env(CLIENT_PATH_ENV, path_in_dir("client"))
         .output()
@@ -75,7 +75,7 @@ fn run_with_mock_card(kind: &str, module: &str) {
 
 #[test]
 fn dc_transfers_work_on_ethernet() {
-    run_with_mock_card("ethernet", "ethernet");
+    run_with_mock_nic("ethernet", "ethernet");
 }
 
 #[test]
@@ -85,11 +85,11 @@ fn nodes_write_to_dc_targets() {
 
 #[test]
 fn dc_transfers_work_on_infiniband() {
-    run_with_mock_card("infiniband", "infiniband");
+    run_with_mock_nic("infiniband", "infiniband");
 }
 
 #[test]
 fn clients_fall_back_to_http_without_dc_support() {
-    run_with_mock_card("no-dc", "lacking");
-    run_with_mock_card("other", "lacking");
+    run_with_mock_nic("no-dc", "without_dc_support");
+    run_with_mock_nic("other", "without_dc_support");
 }

@@ -9,8 +9,8 @@ use tenfour_types::{RetentionMode, Versioning};
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
 /// The documents that count against the size limits of a bucket and its owner. Other documents,
-/// such as the policy, do not count, so an administrator can always restrict access to a bucket.
-/// Gateways limit each uncounted document to a few KiB.
+/// such as the bucket policy, do not count. An administrator can therefore restrict access even to
+/// a bucket that has reached its limit. Gateways limit each uncounted document to a few KiB.
 const SIZE_LIMITED_DOCUMENTS: [&str; 5] = [
     "cors",
     "lifecycle",
@@ -33,7 +33,8 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// The name under which the object lock configuration is indexed, as if it were a document.
+    /// The document name that stands for the object lock configuration, so that buckets with object
+    /// lock can be looked up like buckets with a document.
     pub const OBJECT_LOCK: &str = "object-lock";
 
     pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {

@@ -59,7 +59,7 @@ async fn idle_end_detects_loss_of_peer_host() {
             link,
         )
     };
-    let (client_connection, (_peer, link)) = tokio::join!(
+    let (client_connection, (_server_connection, link)) = tokio::join!(
         client.connect(&endpoint, ConnectOptions::default()),
         accept_future
     );
@@ -77,18 +77,18 @@ async fn idle_end_detects_loss_of_peer_host() {
     assert_eq!(client_connection.error(), Some(ConnectionError::PeerGone));
     drop((grant, client_connection));
     let pool = client.pool();
-    let all_freed = async {
+    let wait_until_pool_is_free = async {
         while pool.free_bytes() < pool.capacity_bytes() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(60), all_freed)
+    timeout(Duration::from_secs(60), wait_until_pool_is_free)
         .await
         .expect("the grant's memory should return to the pool");
 }
 
-/// Covers this race: credits become due while another thread is posting, and the receive queue is
-/// full by the time that thread finishes.
+/// Covers a race in which credits must be returned while another thread is posting. By the time
+/// that thread finishes, the receive queue is full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
@@ -126,8 +126,8 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     let Link::Verbs(link) = receiver.link() else {
         panic!("expected a verbs link")
     };
-    // Send enough messages that the receive queue still has space when credits are next due, but is
-    // full once the sender has used all its credits.
+    // Nearly fill the receive queue. It must still have space when the next batch of credits is
+    // due, and be full once the sender has used all its credits.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }

@@ -13,9 +13,9 @@ use std::time::Duration;
 use tenfour_types::TimeScale;
 use tokio::time::timeout;
 
-const BYTES: usize = 4096;
+const BUFFER_BYTES: usize = 4096;
 
-fn open(name: &str, key: &ClusterKey, tunables: Tunables) -> Domain {
+fn open_domain(name: &str, key: &ClusterKey, tunables: Tunables) -> Domain {
     let mut config = DomainConfig::new(Provider::Verbs, name, key.clone(), 4 << 20);
     config.tunables = tunables;
     Domain::open(config).unwrap()
@@ -24,9 +24,9 @@ fn open(name: &str, key: &ClusterKey, tunables: Tunables) -> Domain {
 async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
-    let (local, remote_domain) = (
-        open("near", &key, tunables.clone()),
-        open("far", &key, Tunables::default()),
+    let (local_domain, remote_domain) = (
+        open_domain("near", &key, tunables.clone()),
+        open_domain("far", &key, Tunables::default()),
     );
     let mut listener = remote_domain
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
@@ -43,14 +43,17 @@ async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
             .unwrap()
     };
     let (local_end, remote_end) = tokio::join!(
-        local.connect(&endpoint, ConnectOptions::default()),
+        local_domain.connect(&endpoint, ConnectOptions::default()),
         accept_future
     );
-    ([local, remote_domain], [local_end.unwrap(), remote_end])
+    (
+        [local_domain, remote_domain],
+        [local_end.unwrap(), remote_end],
+    )
 }
 
 fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
-    let mut buffer = domain.pool().try_lease(BYTES).unwrap();
+    let mut buffer = domain.pool().try_lease(BUFFER_BYTES).unwrap();
     buffer.fill(fill_byte);
     buffer
 }
@@ -58,12 +61,16 @@ fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
 /// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are
 /// revoked.
 async fn transfer(
-    [local, remote_domain]: &[Domain; 2],
+    [local_domain, remote_domain]: &[Domain; 2],
     [local_end, remote_end]: &[Connection; 2],
     fill_byte: u8,
 ) {
     let grant = local_end
-        .grant_write(filled_buffer(local, 0), 0..BYTES, WHILE_CONNECTED)
+        .grant_write(
+            filled_buffer(local_domain, 0),
+            0..BUFFER_BYTES,
+            WHILE_CONNECTED,
+        )
         .unwrap();
     let write = remote_end
         .post_write(
@@ -74,11 +81,11 @@ async fn transfer(
         .await
         .unwrap();
     write.await.unwrap();
-    assert!(grant.seal().await.iter().all(|actual| *actual == fill_byte));
+    assert!(grant.seal().await.iter().all(|byte| *byte == fill_byte));
     let grant = local_end
         .grant_read(
-            filled_buffer(local, !fill_byte).freeze(),
-            0..BYTES,
+            filled_buffer(local_domain, !fill_byte).freeze(),
+            0..BUFFER_BYTES,
             WHILE_CONNECTED,
         )
         .unwrap();
@@ -86,12 +93,7 @@ async fn transfer(
         .post_read(filled_buffer(remote_domain, 0), grant.remote())
         .await
         .unwrap();
-    assert!(
-        read.await
-            .unwrap()
-            .iter()
-            .all(|actual| *actual == !fill_byte)
-    );
+    assert!(read.await.unwrap().iter().all(|byte| *byte == !fill_byte));
     grant.revoke();
 }
 
@@ -99,14 +101,14 @@ async fn transfer(
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn transfers_issue_no_firmware_commands() {
     EMULATE_HARDWARE.store(true, Ordering::Relaxed);
-    let (domains, ends) = connect(Tunables::default()).await;
+    let (domains, connections) = connect(Tunables::default()).await;
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
-    transfer(&domains, &ends, 1).await;
+    transfer(&domains, &connections, 1).await;
     let initial_command_count = FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed);
     // Run more transfers than a window has distinct keys, so that the keys wrap around.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
-        timeout(time_limit, transfer(&domains, &ends, round as u8))
+        timeout(time_limit, transfer(&domains, &connections, round as u8))
             .await
             .expect("transfer timed out");
     }
@@ -129,14 +131,22 @@ async fn transfers_issue_no_firmware_commands() {
 async fn old_key_cannot_access_next_grant() {
     let (domains, [local_end, remote_end]) = connect(Tunables::default()).await;
     let old_grant = local_end
-        .grant_write(filled_buffer(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
+        .grant_write(
+            filled_buffer(&domains[0], 0),
+            0..BUFFER_BYTES,
+            WHILE_CONNECTED,
+        )
         .unwrap();
     let old_remote_range = old_grant.remote();
     drop(old_grant);
     let new_grants: Vec<_> = (0..32)
         .map(|_| {
             local_end
-                .grant_write(filled_buffer(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
+                .grant_write(
+                    filled_buffer(&domains[0], 0),
+                    0..BUFFER_BYTES,
+                    WHILE_CONNECTED,
+                )
                 .unwrap()
         })
         .collect();
@@ -157,7 +167,7 @@ async fn old_key_cannot_access_next_grant() {
         .expect("the write should complete or fail in time");
     assert!(result.is_err());
     for grant in new_grants {
-        assert!(grant.seal().await.iter().all(|actual| *actual == 0));
+        assert!(grant.seal().await.iter().all(|byte| *byte == 0));
     }
 }
 
@@ -165,13 +175,13 @@ async fn old_key_cannot_access_next_grant() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn both_ends_use_traffic_class_of_connecting_end() {
     for traffic_class in [TRAFFIC_CLASS, 0x20] {
-        let (_domains, ends) = connect(Tunables {
+        let (_domains, connections) = connect(Tunables {
             traffic_class,
             ..Tunables::default()
         })
         .await;
-        for end in &ends {
-            let Link::Verbs(link) = end.link() else {
+        for connection in &connections {
+            let Link::Verbs(link) = connection.link() else {
                 panic!("expected a verbs link")
             };
             assert_eq!(link.queue_pair.traffic_class(), traffic_class);
@@ -189,7 +199,7 @@ async fn pool_uses_reserved_huge_pages() {
         "4",
         "the machine should have memory for 4 huge pages"
     );
-    let domain = open("huge", &ClusterKey::generate(), Tunables::default());
+    let domain = open_domain("huge", &ClusterKey::generate(), Tunables::default());
     let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
     let (_, pool_mapping) = smaps
         .split_once("tenfour-huge")
