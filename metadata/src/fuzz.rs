@@ -30,8 +30,8 @@ use tenfour_types::limits::MESSAGE_BYTES_MAX;
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
 
-/// Checks that a stream yields the same frames wherever it is split, and that each frame re-encodes
-/// to its original bytes.
+/// Checks that a stream yields the same frames no matter where it is split into two chunks, and
+/// that each frame re-encodes to its original bytes.
 pub fn frames(bytes: &[u8]) -> bool {
     let Some((&split_offset, stream)) = bytes.split_first() else {
         return false;
@@ -179,7 +179,8 @@ pub fn marks(bytes: &[u8]) -> bool {
     check_block(&mark::with_checksum(bytes)) | check_block(bytes)
 }
 
-/// Checks that fjall's journal is truncated at a batch boundary, and that truncation is idempotent.
+/// Fuzzes the search for the intact prefix of the journal of fjall (the storage engine). Checks
+/// that truncating the journal to that prefix is idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
     let intact_prefix_len = |bytes: &[u8]| {
         intact_prefix_bytes(bytes)
@@ -195,8 +196,8 @@ pub fn journal(bytes: &[u8]) -> bool {
     intact_len > 0
 }
 
-/// Fuzzes snapshot installation. The input is tried both as a whole stream, and as the rows of an
-/// otherwise valid stream.
+/// Fuzzes snapshot installation. The input is tried twice: as a complete snapshot stream, and as a
+/// chunk of rows inside a valid stream.
 pub fn snapshot(bytes: &[u8]) -> bool {
     check_snapshot_install(&build_snapshot_stream(bytes)) | check_snapshot_install(bytes)
 }
@@ -221,7 +222,7 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
     let install_summary = second_store.install(&mut &first_stream[..]);
     assert!(
         install_summary
-            .is_ok_and(|installed| write_summary.is_ok_and(|copied| copied == installed))
+            .is_ok_and(|installed| write_summary.is_ok_and(|written| written == installed))
     );
     let mut second_stream = Vec::new();
     assert!(
@@ -233,8 +234,8 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
     true
 }
 
-/// Fuzzes the formats of incremental backups. The first byte selects change log records, an
-/// increment, or a catalogue.
+/// Fuzzes the formats of incremental backups. The first byte selects the format: change log
+/// records, an incremental backup's rows, or a backup catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
     let Some((&format_selector, bytes)) = bytes.split_first() else {
         return false;
@@ -254,7 +255,12 @@ pub fn increments(bytes: &[u8]) -> bool {
                 row_count += changes.len() as u64;
                 Ok(())
             });
-            assert!(result.as_ref().is_ok_and(|read| row_count <= read.rows) || result.is_err());
+            assert!(
+                result
+                    .as_ref()
+                    .is_ok_and(|summary| row_count <= summary.rows)
+                    || result.is_err()
+            );
             result.is_ok()
         }
         _ => {
@@ -310,20 +316,20 @@ fn count_rows(store: &MemoryStore) -> u64 {
 fn build_snapshot_stream(chunk: &[u8]) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     let mut out = Vec::new();
-    let mut emit = |out: &mut Vec<u8>, bytes: &[u8], appends_checksum: bool| {
+    let mut append = |out: &mut Vec<u8>, bytes: &[u8], appends_checksum: bool| {
         hasher.update(bytes);
         out.extend_from_slice(bytes);
         if appends_checksum {
             out.extend_from_slice(&hasher.finalize().as_bytes()[..16]);
         }
     };
-    emit(&mut out, b"10-4snap\x01\0\0\0\0\0\0\0", false);
+    append(&mut out, b"10-4snap\x01\0\0\0\0\0\0\0", false);
     if !chunk.is_empty() {
-        emit(&mut out, &(chunk.len() as u32).to_le_bytes(), false);
-        emit(&mut out, chunk, true);
+        append(&mut out, &(chunk.len() as u32).to_le_bytes(), false);
+        append(&mut out, chunk, true);
     }
-    emit(&mut out, &[0; 4], false);
-    emit(&mut out, &count_chunk_rows(chunk).to_le_bytes(), true);
+    append(&mut out, &[0; 4], false);
+    append(&mut out, &count_chunk_rows(chunk).to_le_bytes(), true);
     out
 }
 
@@ -393,9 +399,9 @@ mod tests {
                 },
             )
         };
-        let nodes: BTreeMap<u64, Replica> = (1..=3).map(make_replica).collect();
-        let voters = nodes.keys().copied().collect();
-        StoredMembership::new(Some(log_id(1)), Membership::new(vec![voters], nodes))
+        let replicas: BTreeMap<u64, Replica> = (1..=3).map(make_replica).collect();
+        let voters = replicas.keys().copied().collect();
+        StoredMembership::new(Some(log_id(1)), Membership::new(vec![voters], replicas))
     }
 
     fn envelope() -> Envelope<IndexCommand> {
@@ -455,12 +461,12 @@ mod tests {
         );
     }
 
-    fn encode_with_kind<T: Serialize>(kind: u8, value: &T) -> Vec<u8> {
-        postcard::to_extend(value, vec![kind]).unwrap()
+    fn encode_with_selector<T: Serialize>(type_selector: u8, value: &T) -> Vec<u8> {
+        postcard::to_extend(value, vec![type_selector]).unwrap()
     }
 
     /// Seed messages about object versions.
-    fn version_messages() -> Vec<(&'static str, Vec<u8>)> {
+    fn version_message_seeds() -> Vec<(&'static str, Vec<u8>)> {
         let Envelope { id, config, .. } = envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
         let version_id = VersionId::new(300, 1 << 40);
@@ -533,7 +539,7 @@ mod tests {
             with_tags: true,
         };
         let encode_response = |response| {
-            encode_with_kind(
+            encode_with_selector(
                 4,
                 &VersionedIndexResponse {
                     config,
@@ -608,7 +614,7 @@ mod tests {
         vec![
             (
                 "delete-version",
-                encode_with_kind(
+                encode_with_selector(
                     0,
                     &Envelope {
                         id,
@@ -619,7 +625,7 @@ mod tests {
             ),
             (
                 "change-bucket",
-                encode_with_kind(
+                encode_with_selector(
                     1,
                     &ClusterEnvelope {
                         id: None,
@@ -632,7 +638,7 @@ mod tests {
             ),
             (
                 "versions",
-                encode_with_kind(2, &IndexQuery::Versions(list_request)),
+                encode_with_selector(2, &IndexQuery::Versions(list_request)),
             ),
             (
                 "object-answer",
@@ -654,9 +660,9 @@ mod tests {
             ),
             (
                 "config",
-                encode_with_kind(5, &ClusterResponse::Config(Arc::new(config))),
+                encode_with_selector(5, &ClusterResponse::Config(Arc::new(config))),
             ),
-            ("version-deleted", encode_with_kind(6, &deleted_reply)),
+            ("version-deleted", encode_with_selector(6, &deleted_reply)),
         ]
     }
 
@@ -686,7 +692,7 @@ mod tests {
             applied_index: 299,
             purged_index: 0,
         };
-        let meta = crate::raft_types::SnapshotMeta {
+        let snapshot_meta = crate::raft_types::SnapshotMeta {
             last_log_id: Some(log_id(9)),
             last_membership: membership(),
             snapshot_id: "9".into(),
@@ -756,7 +762,7 @@ mod tests {
                 ..DiskMetrics::default()
             }],
         };
-        let nodes: BTreeMap<u64, Replica> = [(
+        let replicas: BTreeMap<u64, Replica> = [(
             1,
             Replica {
                 address: "a:1".into(),
@@ -767,10 +773,10 @@ mod tests {
         let reply: IndexReply = Ok(IndexDone::Deleted { existed: true });
         let rejected_reply: IndexReply = Err(IndexRejection::Malformed("what".into()));
         let seeds = [
-            ("envelope", encode_with_kind(0, &envelope())),
+            ("envelope", encode_with_selector(0, &envelope())),
             (
                 "cluster-envelope",
-                encode_with_kind(
+                encode_with_selector(
                     1,
                     &ClusterEnvelope {
                         id: None,
@@ -780,7 +786,7 @@ mod tests {
             ),
             (
                 "query",
-                encode_with_kind(
+                encode_with_selector(
                     2,
                     &IndexQuery::IsEmpty {
                         bucket: BucketId(3),
@@ -789,7 +795,7 @@ mod tests {
             ),
             (
                 "cluster-query",
-                encode_with_kind(
+                encode_with_selector(
                     3,
                     &ClusterQuery::Map {
                         known_epoch: Epoch(8),
@@ -798,7 +804,7 @@ mod tests {
             ),
             (
                 "fates",
-                encode_with_kind(
+                encode_with_selector(
                     2,
                     &IndexQuery::StripeStates {
                         stripes: Vec::new(),
@@ -807,7 +813,7 @@ mod tests {
             ),
             (
                 "founding",
-                encode_with_kind(
+                encode_with_selector(
                     5,
                     &ClusterResponse::StateMark(Some(StateMark {
                         mark: 7 << 99,
@@ -817,42 +823,45 @@ mod tests {
             ),
             (
                 "cluster-query-since",
-                encode_with_kind(
+                encode_with_selector(
                     3,
                     &ClusterQuery::ConfigSince {
                         known_version: ConfigVersion(5),
                     },
                 ),
             ),
-            ("answer", encode_with_kind(4, &response)),
+            ("answer", encode_with_selector(4, &response)),
             (
                 "cluster-answer",
-                encode_with_kind(5, &ClusterResponse::Map(None)),
+                encode_with_selector(5, &ClusterResponse::Map(None)),
             ),
             (
                 "cluster-answer-newest",
-                encode_with_kind(5, &ClusterResponse::ConfigUpToDate),
+                encode_with_selector(5, &ClusterResponse::ConfigUpToDate),
             ),
-            ("reply", encode_with_kind(6, &reply)),
-            ("refusal", encode_with_kind(6, &rejected_reply)),
+            ("reply", encode_with_selector(6, &reply)),
+            ("refusal", encode_with_selector(6, &rejected_reply)),
             (
                 "cluster-reply",
-                encode_with_kind(
+                encode_with_selector(
                     7,
                     &ClusterReply::Ok(
                         tenfour_metadata_client::api::cluster::ClusterSuccess::Epoch(Epoch(9)),
                     ),
                 ),
             ),
-            ("heartbeat", encode_with_kind(8, &heartbeat)),
-            ("watch", encode_with_kind(9, &(Epoch(8), ConfigVersion(3)))),
+            ("heartbeat", encode_with_selector(8, &heartbeat)),
+            (
+                "watch",
+                encode_with_selector(9, &(Epoch(8), ConfigVersion(3))),
+            ),
             (
                 "not-leader",
-                encode_with_kind(10, &Some((2u64, "127.0.0.1:7102"))),
+                encode_with_selector(10, &Some((2u64, "127.0.0.1:7102"))),
             ),
             (
                 "status",
-                encode_with_kind(
+                encode_with_selector(
                     11,
                     &ReplicaStatus {
                         replica: 1,
@@ -860,39 +869,45 @@ mod tests {
                     },
                 ),
             ),
-            ("plan", encode_with_kind(12, &nodes)),
-            ("append", encode_with_kind(13, &append_request)),
+            ("plan", encode_with_selector(12, &replicas)),
+            ("append", encode_with_selector(13, &append_request)),
             (
                 "appended",
-                encode_with_kind(
+                encode_with_selector(
                     14,
                     &AppendEntriesResponse::<u64>::PartialSuccess(Some(log_id(9))),
                 ),
             ),
             (
                 "ask-vote",
-                encode_with_kind(15, &VoteRequest::new(vote, Some(log_id(9)))),
+                encode_with_selector(15, &VoteRequest::new(vote, Some(log_id(9)))),
             ),
-            ("vote", encode_with_kind(15, &vote)),
+            ("vote", encode_with_selector(15, &vote)),
             (
                 "voted",
-                encode_with_kind(16, &VoteResponse::new(vote, Some(log_id(9)), true)),
+                encode_with_selector(16, &VoteResponse::new(vote, Some(log_id(9)), true)),
             ),
             (
                 "snapshot",
-                encode_with_kind(17, &SnapshotBegin { vote, meta }),
+                encode_with_selector(
+                    17,
+                    &SnapshotBegin {
+                        vote,
+                        meta: snapshot_meta,
+                    },
+                ),
             ),
             (
                 "entry",
-                encode_with_kind(
+                encode_with_selector(
                     18,
                     &make_entry(EntryPayload::Membership(membership().membership().clone())),
                 ),
             ),
-            ("membership", encode_with_kind(18, &membership())),
-            ("batch", encode_with_kind(19, &batch_with_envelopes(3))),
+            ("membership", encode_with_selector(18, &membership())),
+            ("batch", encode_with_selector(19, &batch_with_envelopes(3))),
         ];
-        let seeds: Vec<_> = seeds.into_iter().chain(version_messages()).collect();
+        let seeds: Vec<_> = seeds.into_iter().chain(version_message_seeds()).collect();
         replay("metadata_messages", messages, &seeds);
     }
 
@@ -942,10 +957,10 @@ mod tests {
             out.extend_from_slice(value);
             out
         };
-        let encode_clear = || [&[4][..], &5u64.to_le_bytes()].concat();
+        let encode_clear_item = || [&[4][..], &5u64.to_le_bytes()].concat();
         let intact_batch = encode_batch(&[
             encode_item(b"key", b"value"),
-            encode_clear(),
+            encode_clear_item(),
             encode_item(b"k", b""),
         ]);
         let torn_journal = [
@@ -994,14 +1009,17 @@ mod tests {
             base_log_indexes: vec![(MetaGroupId(1), 200)],
             ..Backup::from(catalogue.clone())
         };
-        let encode_with_kind = |kind: u8, bytes: Vec<u8>| [vec![kind], bytes].concat();
+        let encode_with_selector = |selector: u8, bytes: Vec<u8>| [vec![selector], bytes].concat();
         let seeds = [
-            ("notes", encode_with_kind(0, records)),
-            ("increment", encode_with_kind(1, stream)),
-            ("first-catalogue", encode_with_kind(2, catalogue.to_bytes())),
+            ("notes", encode_with_selector(0, records)),
+            ("increment", encode_with_selector(1, stream)),
+            (
+                "first-catalogue",
+                encode_with_selector(2, catalogue.to_bytes()),
+            ),
             (
                 "catalogue",
-                encode_with_kind(2, incremental_backup.to_bytes()),
+                encode_with_selector(2, incremental_backup.to_bytes()),
             ),
         ];
         replay("metadata_increments", increments, &seeds);

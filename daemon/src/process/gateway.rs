@@ -1,9 +1,9 @@
 //! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the nodes over the fabric.
 //!
 //! The gateway binds its port first, and takes its lease (its registration with the metadata
-//! service) last. A gateway that fails to start then does not disturb a running one of the same
-//! name. The lease is released on every orderly exit, including a shutdown requested during
-//! startup.
+//! service) last. Taking a lease ends any earlier lease under the same name, so this order keeps a
+//! failed start from disturbing a running gateway. The lease is released on every orderly exit,
+//! including a shutdown requested during startup.
 
 use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
@@ -55,7 +55,7 @@ const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 const STARTING_MESSAGE: &str =
     "the gateway is starting and waiting for the metadata service; see its log for details";
 
-/// What operators' commands need in order to run inside a gateway.
+/// The state that operator commands need when they run inside a gateway, through the admin API.
 pub struct CommandHost {
     pub gateway: Gateway,
     /// The gateway's name.
@@ -81,7 +81,7 @@ pub async fn run(
     exclude_memory_from_core_dumps();
     let mut signals = ShutdownSignals::listen(arguments.end_with_stdin)?;
     let mut encoder = codec::open(&file.codec)?;
-    let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
+    let (config, http_settings) = (gateway_config(&file, &encoder)?, http_config(&file)?);
     let (mut admin, keys) = (admin_config(&file)?, config.keys.clone());
     admin.deployment = super::deployment::detect(&path, arguments.end_with_stdin);
     let audit_log = open_audit_log(&file)?;
@@ -89,7 +89,7 @@ pub async fn run(
     let http = HttpConfig {
         audit: audit_log.clone(),
         tracer: tracer.clone(),
-        ..http
+        ..http_settings
     };
     let socket = ListenSocket::bind(&http).await?;
     let mut console = console::config(&file, &http, &admin, socket.local_addr().port())?;
@@ -101,8 +101,8 @@ pub async fn run(
     let Some(gateway) = gateway else {
         return Ok(());
     };
-    admin.commands = command_factory.map(|create| {
-        create(CommandHost {
+    admin.commands = command_factory.map(|create_commands| {
+        create_commands(CommandHost {
             gateway: gateway.clone(),
             name: gateway_name(&file),
             config_path: path.clone(),
@@ -177,7 +177,8 @@ async fn start(
     let mut start_task = tokio::spawn(Gateway::start(config));
     let (start_result, is_shutdown_requested) = tokio::select! {
         start_result = &mut start_task => (start_result, false),
-        // Let the start finish: it may already have taken a lease, which must be released.
+        // Wait for startup to finish, because the gateway may already hold a lease that must be
+        // released.
         _ = signals.recv() => ((&mut start_task).await, true),
     };
     match start_result?.context("failed to start the gateway") {
@@ -248,7 +249,7 @@ async fn serve(
     let import_task = gateway.start_imports();
     let event_delivery_task = gateway.deliver_events();
     let replication_task = gateway.start_replication();
-    let counters_fn = &|| {
+    let collect_counters = &|| {
         let counters = gateway
             .counters()
             .snapshot()
@@ -271,7 +272,7 @@ async fn serve(
     let wait_for_shutdown = async {
         tokio::select! {
             () = wait_for_drain(gateway, file.drain.0, signals) => {}
-            () = monitoring.run(gateway, counters_fn) => {}
+            () = monitoring.run(gateway, collect_counters) => {}
         }
         let _ = stop_sender.send(true);
     };
@@ -297,8 +298,8 @@ async fn serve(
     ));
 }
 
-/// Resolves when the gateway should stop. After SIGTERM, that is only once `drain_period` has
-/// passed, so that load balancers can move traffic away. A second signal ends the wait.
+/// Waits until the gateway should stop. After SIGTERM, keeps waiting for `drain_period`, so that
+/// load balancers can move traffic away. A second signal ends the wait.
 async fn wait_for_drain(gateway: &Gateway, drain_period: Duration, signals: &mut ShutdownSignals) {
     let signal = signals.recv().await;
     gateway.start_draining();
@@ -461,8 +462,8 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     }))
 }
 
-/// Returns the part of `rdma_memory` reserved for RDMA transfers requested through HTTP headers;
-/// zero without an RDMA device.
+/// Returns the part of `rdma_memory` that is reserved for HTTP requests with an RDMA token. Returns
+/// 0 if there is no RDMA device.
 fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     let token_bytes = file.rdma_token_memory.as_usize();
     if file.rdma_listen.is_empty() || token_bytes == 0 || Provider::Verbs.check_available().is_err()
@@ -472,14 +473,14 @@ fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     if token_bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
             "rdma_token_memory is taken from rdma_memory, and must leave at least 16 MiB for the \
-             native protocol: raise rdma_memory, or lower rdma_token_memory (0 disables it)"
+             native protocol: raise rdma_memory, or lower rdma_token_memory (0 disables RDMA tokens)"
         );
     }
     Ok(token_bytes)
 }
 
-/// Returns the configuration for RDMA transfers requested through HTTP headers. They are disabled
-/// unless S3 over RDMA is served.
+/// Returns the configuration for RDMA transfers requested through HTTP headers. These transfers are
+/// disabled unless `rdma_listen` is set.
 fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     if file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
@@ -503,8 +504,8 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
         .map(parse_ip)
         .transpose()
         .context("invalid rdma_address")?;
-    // Set this even without an RDMA device, so that clients get an error about the missing device
-    // rather than about the feature being disabled.
+    // Configure the memory even without an RDMA device. Clients are then told that the device is
+    // missing, not that the feature is disabled.
     let memory_bytes = file.rdma_token_memory.as_usize();
     let default_config = TokenConfig::default();
     let dc_key = file.rdma_dc_key.unwrap_or(default_config.dc_key);

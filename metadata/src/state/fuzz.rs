@@ -1,9 +1,9 @@
 //! Fuzz targets for the state machine's commands and rows. Ordinary tests replay them over
 //! `fuzz/corpus`.
 //!
-//! A command that panics or corrupts a table stops every replica at the same log entry,
-//! permanently. The state machine must therefore reply to any sequence of commands that a client
-//! can send.
+//! If applying a command panics or corrupts a table, every replica stops at that log entry, even
+//! after a restart. The state machine must therefore reply to any sequence of commands that a
+//! client can send.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether any
 //! of the input could be decoded.
@@ -33,7 +33,7 @@ const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// The first byte of each step selects a query (`QUERY_TAG`) or a command (`COMMAND_TAG`).
 const QUERY_TAG: u8 = 0;
 const COMMAND_TAG: u8 = 1;
-/// Above these limits, planning a map is too slow for millions of runs.
+/// Above these limits, computing a cluster map is too slow for millions of fuzzing runs.
 const PLACEMENT_GROUPS_MAX: u32 = 8;
 const INDEX_GROUPS_MAX: u16 = 4;
 const NODES_MAX: usize = 24;
@@ -53,7 +53,7 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
                 rest
             }),
             COMMAND_TAG => decode_next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
-                test_group.send_twice(&envelope);
+                test_group.send_and_check_retry(&envelope);
                 rest
             }),
             _ => None,
@@ -61,8 +61,8 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
         let Some(rest) = remaining else { break };
         (bytes, decoded_steps) = (rest, decoded_steps + 1);
     }
-    assert!(is_stripe_index_consistent(&test_group.table).is_ok_and(|consistent| consistent));
-    assert!(is_usage_consistent(&test_group.table).is_ok_and(|consistent| consistent));
+    assert!(is_stripe_index_consistent(&test_group.table).is_ok_and(|is_consistent| is_consistent));
+    assert!(is_usage_consistent(&test_group.table).is_ok_and(|is_consistent| is_consistent));
     decoded_steps > 0
 }
 
@@ -84,7 +84,7 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
         if id.is_some() {
             let retry_outcome = apply_cluster(&mut cluster_tables, id, &command);
             assert!(
-                retry_outcome.is_ok_and(|repeated| repeated == outcome),
+                retry_outcome.is_ok_and(|repeated_outcome| repeated_outcome == outcome),
                 "{command:?} got a different reply when repeated"
             );
         }
@@ -171,7 +171,7 @@ impl TestGroup {
 
     /// Sends a command. If it is a client command and succeeds, checks that repeating it returns
     /// the same reply and changes nothing.
-    fn send_twice(&mut self, envelope: &Envelope<IndexCommand>) {
+    fn send_and_check_retry(&mut self, envelope: &Envelope<IndexCommand>) {
         let (first_reply, _) = self.send(envelope);
         let is_client_command = !matches!(
             envelope.command,
@@ -209,9 +209,9 @@ impl TestGroup {
             changes.iter().all(|(_, key, _)| is_valid_key(key)),
             "{envelope:?} wrote a key that the stores do not accept"
         );
-        let rows_written = changes.len();
+        let written_row_count = changes.len();
         self.table.apply(changes);
-        (reply, rows_written)
+        (reply, written_row_count)
     }
 }
 
@@ -433,8 +433,8 @@ mod tests {
                 },
             )
         };
-        // This version is created at log index 5, after two fences and the first PUT, which is sent
-        // twice.
+        // `first_version` is created at log index 5. The four earlier entries are two fences and
+        // the first PUT, which is sent twice.
         let (first_version, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
@@ -447,9 +447,9 @@ mod tests {
                 with_tags: true,
             }
         };
-        let noncurrent_bucket = BucketId(BUCKET.0 | 1 << 62);
+        let reserved_bucket_id = BucketId(BUCKET.0 | 1 << 62);
         let list_request = ListRequest {
-            bucket: noncurrent_bucket,
+            bucket: reserved_bucket_id,
             prefix: String::new(),
             delimiter: None,
             after: None,
@@ -485,7 +485,7 @@ mod tests {
                 Some(("k".into(), Some(VersionRef::Id(first_version)))),
             ))),
             query_step(&IndexQuery::Versions(versions_request(
-                noncurrent_bucket,
+                reserved_bucket_id,
                 None,
                 Some(("j".into(), Some(VersionRef::Null))),
             ))),
@@ -842,8 +842,8 @@ mod tests {
                 },
             ),
         ]);
-        // Regression test: a client can send any fence, and one with too few key slots used to stop
-        // every replica.
+        // Regression test: a client can send any fence. A `Slots` fence with too few key slots used
+        // to stop every replica.
         let short_slots_seed = concat_steps(&[
             fence_step(3, Fence::Slots(vec![GROUP])),
             put_step(1, "k", 5),
@@ -1143,10 +1143,10 @@ mod tests {
 
     #[test]
     fn rows_and_keys_round_trip() {
-        fn encode_with_kind<T: Serialize>(kind: u8, row: &T) -> Vec<u8> {
+        fn encode_with_selector<T: Serialize>(kind: u8, row: &T) -> Vec<u8> {
             [vec![kind], rows::encode(row).unwrap()].concat()
         }
-        let prefix_with_kind = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
+        let prefix_with_selector = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
         let version = id(70_000, 12);
         let manifest = manifest(
             version,
@@ -1215,7 +1215,7 @@ mod tests {
         let seeds = [
             (
                 "head",
-                encode_with_kind(
+                encode_with_selector(
                     0,
                     &GroupHead {
                         group: GROUP,
@@ -1224,14 +1224,17 @@ mod tests {
                     },
                 ),
             ),
-            ("lease", encode_with_kind(1, &lease_row)),
-            ("bucket-fence", encode_with_kind(2, &BucketFence::Removed)),
-            ("upload", encode_with_kind(3, &upload_row)),
-            ("completed", encode_with_kind(4, &completed_row)),
-            ("past", encode_with_kind(5, &replaced_row)),
+            ("lease", encode_with_selector(1, &lease_row)),
+            (
+                "bucket-fence",
+                encode_with_selector(2, &BucketFence::Removed),
+            ),
+            ("upload", encode_with_selector(3, &upload_row)),
+            ("completed", encode_with_selector(4, &completed_row)),
+            ("past", encode_with_selector(5, &replaced_row)),
             (
                 "released",
-                encode_with_kind(
+                encode_with_selector(
                     6,
                     &ReleaseQueueRow {
                         item: released_parts,
@@ -1239,32 +1242,38 @@ mod tests {
                     },
                 ),
             ),
-            ("manifest", encode_with_kind(7, &manifest)),
-            ("part", encode_with_kind(8, &part)),
-            ("stripe", encode_with_kind(9, &stripes[0])),
+            ("manifest", encode_with_selector(7, &manifest)),
+            ("part", encode_with_selector(8, &part)),
+            ("stripe", encode_with_selector(9, &stripes[0])),
             (
                 "move-key",
-                prefix_with_kind(
+                prefix_with_selector(
                     11,
                     keys::moves(Epoch(4), Some(PlacementGroupId(5)), ShardIndex::new(13)),
                 ),
             ),
             (
                 "upload-key",
-                prefix_with_kind(
+                prefix_with_selector(
                     12,
                     keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)),
                 ),
             ),
-            ("command-key", prefix_with_kind(13, keys::command(version))),
+            (
+                "command-key",
+                prefix_with_selector(13, keys::command(version)),
+            ),
             (
                 "version",
                 [vec![14], version_row.encode().unwrap()].concat(),
             ),
-            ("plain-version", encode_with_kind(14, &version_row.manifest)),
+            (
+                "plain-version",
+                encode_with_selector(14, &version_row.manifest),
+            ),
             (
                 "completed-version",
-                encode_with_kind(
+                encode_with_selector(
                     15,
                     &CompletedVersionRow {
                         completed: completed_row,
@@ -1272,10 +1281,10 @@ mod tests {
                     },
                 ),
             ),
-            ("event", encode_with_kind(16, &event)),
+            ("event", encode_with_selector(16, &event)),
             (
                 "kept-key",
-                prefix_with_kind(
+                prefix_with_selector(
                     17,
                     keys::noncurrent(BUCKET, "a\0b", version_row.attributes.id),
                 ),

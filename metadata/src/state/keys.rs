@@ -1,8 +1,8 @@
 //! Row keys of each key space (`Space`). All numbers are big-endian, so that byte order matches
 //! numeric order.
 //!
-//! An object key followed by other fields is escaped in an order-preserving way: `0x00` becomes
-//! `0x00 0xff`, and `0x00 0x00` terminates the key.
+//! If other fields follow an object key, the object key is escaped in a way that preserves order:
+//! `0x00` becomes `0x00 0xff`, and `0x00 0x00` terminates the key.
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
@@ -11,8 +11,8 @@ use tenfour_types::{
 };
 
 /// First key byte of the rows in `Space::State`. Each comment names the metadata groups that store
-/// the row. It then gives the rest of the key and the value, as "key → value". If the row has only
-/// one of the two, only that one is given.
+/// the row. It then describes the row as "rest of the key → value". A description without an arrow
+/// gives only the value if the tag is the whole key, and only the key if the value is empty.
 pub(super) mod tag {
     /// Groups 1..n: the `GroupHead`.
     pub(in crate::state) const HEAD: u8 = 1;
@@ -55,10 +55,11 @@ pub(super) mod tag {
     /// Groups 1..n: the config version of the current slot assignment; absent before the first
     /// split.
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
-    /// Groups 1..n: the groups that this group was split from, whose stripes it may reference.
+    /// Groups 1..n: the groups that this group was split from. This group may reference their
+    /// stripes.
     pub(in crate::state) const ANCESTORS: u8 = 21;
-    /// Groups 1..n: the `TrimProgress` of deleting the rows that belong to another group after a
-    /// split; absent when none remain.
+    /// Groups 1..n: the `TrimProgress`, while the rows that a split gave to another group are being
+    /// deleted.
     pub(in crate::state) const TRIM: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_AT: u8 = 23;
@@ -163,7 +164,7 @@ pub(super) fn state_text(tag: u8, text: &str) -> Vec<u8> {
 /// that target's events.
 pub(super) fn event(target: &str, number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
-    escape(&mut key, target);
+    append_escaped(&mut key, target);
     key.extend([0, 0]);
     key.extend(number.into_iter().flat_map(u64::to_be_bytes));
     key
@@ -312,7 +313,7 @@ pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
     })
 }
 
-/// Key of a current object. An empty or partial `key` gives a prefix for scans.
+/// Row key of a current object. An empty or partial `key` gives a prefix for scans.
 pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(8 + key.len() + 1);
     row_key.extend_from_slice(&bucket.0.to_be_bytes());
@@ -333,7 +334,7 @@ pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
     bucket.0 < TOMBSTONE_BIT
 }
 
-/// Key of a noncurrent version. Versions of a key sort newest first.
+/// Row key of a noncurrent version. Versions of one object key sort newest first.
 pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(bucket, key);
     if id.foreign.is_some() {
@@ -359,7 +360,7 @@ pub(super) fn noncurrent_of_key(bucket: BucketId, key: &str) -> Vec<u8> {
 pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(8 + prefix.len() + 18);
     row_key.extend_from_slice(&(bucket.0 | NONCURRENT_BIT).to_be_bytes());
-    escape(&mut row_key, prefix);
+    append_escaped(&mut row_key, prefix);
     row_key
 }
 
@@ -368,7 +369,7 @@ pub(super) fn parse_noncurrent(row_key: &[u8]) -> Option<String> {
     unescape(row_key.get(8..)?).map(|(key, _)| key)
 }
 
-/// Key of the row that points to a key's null version while that version is noncurrent.
+/// Key of the row that points to an object's null version while that version is noncurrent.
 pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
     object(BucketId(bucket.0 | POINTER_BIT), key)
 }
@@ -427,8 +428,8 @@ pub(super) fn bucket_of_upload(row_key: &[u8]) -> Option<BucketId> {
         .map(BucketId)
 }
 
-/// Returns the smallest key that sorts after all keys with this prefix. (In practice the prefix
-/// never ends in 0xff, because its last byte is UTF-8 or a tag.)
+/// Returns the smallest key that sorts after all keys with this prefix. Trailing 0xff bytes are
+/// dropped, because they cannot be incremented.
 pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
     while let Some(last_byte) = key.pop() {
         if last_byte < u8::MAX {
@@ -457,7 +458,7 @@ pub(super) fn uploads_of_prefix(upload_tag: u8, bucket: BucketId, prefix: &str) 
     let mut row_key = Vec::with_capacity(1 + 8 + prefix.len() + 18);
     row_key.push(upload_tag);
     row_key.extend_from_slice(&bucket.0.to_be_bytes());
-    escape(&mut row_key, prefix);
+    append_escaped(&mut row_key, prefix);
     row_key
 }
 
@@ -468,7 +469,7 @@ pub(super) fn with_terminated_text(mut row_key: Vec<u8>, text: &str) -> Vec<u8> 
     row_key
 }
 
-fn escape(out: &mut Vec<u8>, text: &str) {
+fn append_escaped(out: &mut Vec<u8>, text: &str) {
     for &byte in text.as_bytes() {
         out.push(byte);
         if byte == 0 {
@@ -539,12 +540,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn upload_keys_sort_by_object_key_and_round_trip(a in "[\\x00-\\x02a/é]{0,6}", b in "[\\x00-\\x02a/é]{0,6}", x: u64, y: u64) {
+        fn upload_keys_sort_by_object_key_and_round_trip(first_name in "[\\x00-\\x02a/é]{0,6}", second_name in "[\\x00-\\x02a/é]{0,6}", first_sequence: u64, second_sequence: u64) {
             let id = |sequence| UploadId(CommandId { lease: LeaseId(1), sequence });
-            let (first_key, second_key) = (upload(0, BucketId(7), &a, id(x)), upload(0, BucketId(7), &b, id(y)));
-            prop_assert_eq!((a.as_bytes(), x).cmp(&(b.as_bytes(), y)), first_key.cmp(&second_key));
-            prop_assert_eq!(parse_upload(&first_key), Some((a.clone(), id(x))));
-            prop_assert_eq!(b.starts_with(&a), second_key.starts_with(&uploads_of_prefix(0, BucketId(7), &a)));
+            let (first_key, second_key) = (upload(0, BucketId(7), &first_name, id(first_sequence)), upload(0, BucketId(7), &second_name, id(second_sequence)));
+            prop_assert_eq!((first_name.as_bytes(), first_sequence).cmp(&(second_name.as_bytes(), second_sequence)), first_key.cmp(&second_key));
+            prop_assert_eq!(parse_upload(&first_key), Some((first_name.clone(), id(first_sequence))));
+            prop_assert_eq!(second_name.starts_with(&first_name), second_key.starts_with(&uploads_of_prefix(0, BucketId(7), &first_name)));
         }
     }
 

@@ -23,10 +23,10 @@ use tokio::net::TcpStream;
 /// The encryption state of a connection.
 #[derive(Default)]
 pub(crate) struct Protection {
-    /// A value unique to this connection's keys, to which logins are bound. `None` if the
-    /// connection is not encrypted.
+    /// A value derived from this connection's keys. Logins include it, so that they are valid only
+    /// on this connection. `None` if the connection is not encrypted.
     pub(crate) channel_binding: Option<[u8; 32]>,
-    /// Whether this end's offer asked for encryption, rather than only supporting it.
+    /// Whether this end prefers or requires encryption, as opposed to merely supporting it.
     pub(crate) prefers_encryption: bool,
     /// Set for encrypted `shm` and `verbs` connections, which encrypt each payload rather than a
     /// stream.
@@ -74,8 +74,8 @@ impl EncryptionOffer {
     }
 
     /// Returns the local offer for a connection with direct memory access (`shm` or `verbs`).
-    /// `Auto` supports encryption but does not prefer it, because encrypting would cancel these
-    /// connections' speed advantage.
+    /// `Auto` supports encryption but does not prefer it, because encrypting would remove the speed
+    /// advantage of these transports.
     pub(crate) fn for_payloads(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -89,12 +89,12 @@ impl EncryptionOffer {
     pub fn negotiate(self, peer_offer: Self) -> Result<bool, PlainTextRejected> {
         match (self.min(peer_offer), self.max(peer_offer)) {
             (Self::PlainText, Self::Required) => Err(PlainTextRejected),
-            (min, max) => Ok(min > Self::PlainText && max > Self::Supported),
+            (weaker, stronger) => Ok(weaker > Self::PlainText && stronger > Self::Supported),
         }
     }
 
-    /// Returns the wire encoding. Releases without encryption send zero (`PlainText`) and ignore
-    /// the field.
+    /// Returns the wire encoding. Releases that predate encryption send zero (`PlainText`), and
+    /// ignore the peer's offer.
     pub fn code(self) -> u8 {
         self as u8
     }

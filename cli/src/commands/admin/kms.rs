@@ -22,7 +22,7 @@ use tenfour_report::units::{Period, format_age_since};
 /// Default waiting period before a key is deleted, the same as in AWS KMS.
 const DEFAULT_DELETION_DELAY: Period = Period(Duration::from_hours(30 * 24));
 
-/// Where a command finds the master keys.
+/// Options that locate the master keys.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MasterKeyArguments {
     /// File with the master keys [default: the file in the cluster's directory, or the one named in
@@ -123,7 +123,7 @@ impl MasterKeyArguments {
     }
 }
 
-async fn change_keyring(
+async fn commit_keyring_changes(
     session: &Session,
     compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
 ) -> Result<()> {
@@ -131,12 +131,12 @@ async fn change_keyring(
     result.context("nothing was changed").map(drop)
 }
 
-async fn change_key(
+async fn commit_key_change(
     session: &Session,
     id: &str,
     update: impl Fn(&KeyringKey) -> Result<KeyringKey, KeyError> + Send + Sync,
 ) -> Result<()> {
-    change_keyring(session, |keyring| {
+    commit_keyring_changes(session, |keyring| {
         update(keyring.find(id)?).map(|key| keyring.put_changes(&key))
     })
     .await
@@ -144,16 +144,18 @@ async fn change_key(
 
 pub(super) async fn run(session: &Session, command: KmsCommand) -> Result<()> {
     match command {
-        KmsCommand::List(_) => list(session).await,
+        KmsCommand::List(_) => list_keys(session).await,
         KmsCommand::Usage(arguments) => key_usage::run(session, arguments).await,
-        KmsCommand::Status(master_keys) => check_keys(session, master_keys.load(session)?).await,
+        KmsCommand::Status(master_keys) => {
+            check_keys_and_services(session, master_keys.load(session)?).await
+        }
         KmsCommand::Create {
             id,
             description,
             master_keys,
         } => {
             let master_keys = master_keys.load(session)?.master_keys;
-            change_keyring(session, |keyring| {
+            commit_keyring_changes(session, |keyring| {
                 keyring.create(&master_keys, &id, &description, now_s())
             })
             .await?;
@@ -162,23 +164,25 @@ pub(super) async fn run(session: &Session, command: KmsCommand) -> Result<()> {
         }
         KmsCommand::Rotate { id, master_keys } => {
             let master_keys = master_keys.load(session)?.master_keys;
-            change_keyring(session, |keyring| {
+            commit_keyring_changes(session, |keyring| {
                 keyring.rotate(&master_keys, &id, now_s())
             })
             .await?;
             outln!(session, "rotated the key {id}");
             Ok(())
         }
-        KmsCommand::Disable { id, .. } => change_key(session, &id, KeyringKey::disabled).await,
-        KmsCommand::Enable { id, .. } => change_key(session, &id, KeyringKey::enabled).await,
+        KmsCommand::Disable { id, .. } => {
+            commit_key_change(session, &id, KeyringKey::disabled).await
+        }
+        KmsCommand::Enable { id, .. } => commit_key_change(session, &id, KeyringKey::enabled).await,
         KmsCommand::Restrict { id, .. } => {
-            change_key(session, &id, |key| Ok(key.with_restricted(true))).await
+            commit_key_change(session, &id, |key| Ok(key.with_restricted(true))).await
         }
         KmsCommand::Unrestrict { id, .. } => {
-            change_key(session, &id, |key| Ok(key.with_restricted(false))).await
+            commit_key_change(session, &id, |key| Ok(key.with_restricted(false))).await
         }
         KmsCommand::CancelDeletion { id, .. } => {
-            change_key(session, &id, KeyringKey::deletion_cancelled).await?;
+            commit_key_change(session, &id, KeyringKey::deletion_cancelled).await?;
             outln!(
                 session,
                 "deletion of the key {id} is cancelled, and the key is disabled; run `tenfour \
@@ -188,14 +192,14 @@ pub(super) async fn run(session: &Session, command: KmsCommand) -> Result<()> {
         }
         KmsCommand::Delete {
             id, wait, confirm, ..
-        } => delete(&id, wait, confirm, session).await,
+        } => schedule_key_deletion(&id, wait, confirm, session).await,
         KmsCommand::Reseal(master_keys) => {
             reseal(session, &master_keys.load(session)?.master_keys).await
         }
     }
 }
 
-async fn list(session: &Session) -> Result<()> {
+async fn list_keys(session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
     let keyring = Keyring::from_config(&config);
@@ -206,7 +210,7 @@ async fn list(session: &Session) -> Result<()> {
             (KeyState::Enabled, _) => "enabled".to_owned(),
             (KeyState::Disabled, _) => "disabled".to_owned(),
             (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) => {
-                "deletion incomplete: run delete again".to_owned()
+                "deletion incomplete: run `tenfour admin kms delete` again".to_owned()
             }
             (KeyState::PendingDeletion, delete_at_s) => {
                 let remaining_s = delete_at_s
@@ -238,7 +242,7 @@ async fn list(session: &Session) -> Result<()> {
             })
             .to_vec()
     };
-    let key_json = |key: &KeyringKey| {
+    let key_to_json = |key: &KeyringKey| {
         json!({
             "id": key.id, "state": key.state, "restricted": key.restricted, "description": key.description,
             "created": iso_date(key.created_s * 1000), "versions": key.versions.len(),
@@ -246,7 +250,7 @@ async fn list(session: &Session) -> Result<()> {
             "default_for_buckets": buckets_using_key(&config, &key.id),
         })
     };
-    session.set_result(keyring.keys().map(key_json).collect());
+    session.set_result(keyring.keys().map(key_to_json).collect());
     let header = [
         "key",
         "state",
@@ -260,7 +264,7 @@ async fn list(session: &Session) -> Result<()> {
     for id in keyring.unparsable_ids() {
         outln!(
             session,
-            "  {id}: its document was written by a newer version of tenfour, or is damaged"
+            "  {id}: cannot read this key's record: it was written by a newer version of tenfour, or is damaged"
         );
     }
     if keyring.keys().next().is_none() {
@@ -272,7 +276,7 @@ async fn list(session: &Session) -> Result<()> {
     Ok(())
 }
 
-async fn check_keys(session: &Session, keys: KeysConfig) -> Result<()> {
+async fn check_keys_and_services(session: &Session, keys: KeysConfig) -> Result<()> {
     let master_keys = keys.master_keys;
     let (mut key_reports, mut service_reports) = (Vec::new(), Vec::new());
     let keyring = Keyring::from_config(&*session.metadata().await?.refresh_config().await?);
@@ -299,9 +303,9 @@ async fn check_keys(session: &Session, keys: KeysConfig) -> Result<()> {
             }
         }
     }
-    for (service, response) in Services::new(&keys.services)?.self_test().await {
-        service_reports.push(json!({ "service": service, "error": response.as_ref().err().map(ToString::to_string) }));
-        match response {
+    for (service, self_test_result) in Services::new(&keys.services)?.self_test().await {
+        service_reports.push(json!({ "service": service, "error": self_test_result.as_ref().err().map(ToString::to_string) }));
+        match self_test_result {
             Ok(elapsed) => outln!(
                 session,
                 "{service}: responded in {} ms",
@@ -321,7 +325,7 @@ async fn check_keys(session: &Session, keys: KeysConfig) -> Result<()> {
     }
 }
 
-async fn delete(
+async fn schedule_key_deletion(
     id: &str,
     waiting_period: Period,
     confirm: Option<String>,
@@ -361,7 +365,9 @@ async fn delete(
         None => session.prompt("To confirm, type the key id: ", &format!("--confirm {id}"))?,
     };
     if confirmation != id {
-        bail!("{confirmation:?} does not match {id:?}; nothing was changed");
+        bail!(
+            "the confirmation {confirmation:?} does not match the key id {id:?}; nothing was changed"
+        );
     }
     delete_after(&session.metadata().await?, id, waiting_period.0)
         .await
@@ -374,13 +380,13 @@ async fn delete(
     Ok(())
 }
 
-/// Reseals all keys with the newest master key. A gateway that lacks this master key can then no
-/// longer use any key. This command cannot verify that every gateway has it.
+/// Reseals all keys with the newest master key. Afterwards, a gateway without that master key
+/// cannot use any encryption key. This command cannot verify that every gateway has the master key.
 async fn reseal(session: &Session, master_keys: &MasterKeys) -> Result<()> {
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)
     };
-    change_keyring(session, |keyring| {
+    commit_keyring_changes(session, |keyring| {
         keyring.reseal(master_keys, new_master_key)
     })
     .await?;

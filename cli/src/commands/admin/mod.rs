@@ -206,7 +206,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
         AdminCommand::BackupMetadata { fabric } => back_up_metadata(session, fabric).await,
         AdminCommand::RestoreMetadata(arguments) => restore::run(session, arguments).await,
         AdminCommand::Scrub { no_wait } => scrub::run(session, !no_wait).await,
-        AdminCommand::Verify { fabric } => verify(session, fabric).await,
+        AdminCommand::Verify { fabric } => verify_all_shards(session, fabric).await,
     }
 }
 
@@ -218,13 +218,13 @@ async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) ->
 }
 
 async fn back_up_metadata(session: &Session, fabric: Fabric) -> Result<()> {
-    let backup = session.with_gateway(fabric, KeysConfig::default(), async |gateway| {
+    let backup_future = session.with_gateway(fabric, KeysConfig::default(), async |gateway| {
         gateway
             .back_up_metadata()
             .await
             .context("failed to back up the metadata")
     });
-    let backup = backup.await?;
+    let backup = backup_future.await?;
     session.set_result(json!({ "number": backup.number, "bytes": backup.bytes }));
     outln!(
         session,
@@ -235,25 +235,28 @@ async fn back_up_metadata(session: &Session, fabric: Fabric) -> Result<()> {
     Ok(())
 }
 
-/// Fails if any stripe lacks an intact shard.
-async fn verify(session: &Session, fabric: Fabric) -> Result<()> {
+/// Verifies every shard of every stripe. Fails if any shard is missing or damaged.
+async fn verify_all_shards(session: &Session, fabric: Fabric) -> Result<()> {
     let WidthSummary {
         stripes,
-        full_width_stripes: full,
+        full_width_stripes: intact_stripe_count,
         max_missing,
     } = session
         .with_gateway(fabric, KeysConfig::default(), verify_all)
         .await?;
     outln!(
         session,
-        "{stripes} stripes; {full} with all shards intact; the most degraded is missing \
+        "{stripes} stripes; {intact_stripe_count} with all shards intact; the most degraded is missing \
          {max_missing}"
     );
     session.set_result(
-        json!({ "stripes": stripes, "full_width_stripes": full, "max_missing_shards": max_missing }),
+        json!({ "stripes": stripes, "full_width_stripes": intact_stripe_count, "max_missing_shards": max_missing }),
     );
-    if full < stripes {
-        bail!("{} stripes have missing or damaged shards", stripes - full);
+    if intact_stripe_count < stripes {
+        bail!(
+            "{} stripes have missing or damaged shards",
+            stripes - intact_stripe_count
+        );
     }
     Ok(())
 }

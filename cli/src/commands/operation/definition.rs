@@ -1,4 +1,5 @@
-//! The command line of `status`, `top` and `admin`, from which the admin API is derived too.
+//! Command-line definitions of the operations: `status`, `top` and `admin`. The admin API is
+//! generated from the same definitions.
 
 use crate::commands::admin::{self, AdminCommand};
 use crate::commands::import::{self, ImportCommand};
@@ -107,7 +108,8 @@ impl Operation {
         }
     }
 
-    /// Returns `None` if the operation runs only once. Each run is authorized again.
+    /// Returns the pause between runs of a repeating operation, or `None` if the operation runs
+    /// only once. Each run is authorized separately.
     pub(super) fn pause_between_runs(&self) -> Option<Duration> {
         match self {
             Self::Status { arguments, .. } => arguments.watch.then_some(WATCH_INTERVAL),
@@ -116,7 +118,7 @@ impl Operation {
         }
     }
 
-    /// Whether JSON is printed as one line per run.
+    /// Whether `--json` prints a stream, with one line of JSON per run.
     pub(super) fn is_stream(&self) -> bool {
         matches!(self, Self::Top { .. }) || self.pause_between_runs().is_some()
     }
@@ -135,7 +137,7 @@ impl Operation {
     }
 }
 
-/// Formats an error with its chain of causes, skipping any cause that the text already ends with.
+/// Formats an error followed by its causes. Skips a cause if the text so far already ends with it.
 pub fn error_text(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {

@@ -1,5 +1,5 @@
-//! Offers the operations to a gateway's admin API: their names, their IAM actions, and their OpenAPI
-//! description.
+//! Exposes `status`, `top` and the `admin` commands through a gateway's admin API. Defines each
+//! command's name, required IAM actions and OpenAPI description.
 
 use super::arguments::{api_arguments, definitions, field_name, is_flag, is_list, to_words};
 use super::definition::{Operation, error_text};
@@ -17,8 +17,9 @@ const UPDATE_CLUSTER: &str = "tenfour:UpdateCluster";
 /// Arguments whose values must not be logged.
 const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 
-/// Returns the IAM action that a command requires, or `None` if the admin API does not offer it.
-/// Some commands only show a setting unless they have arguments.
+/// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
+/// command. Some commands only show a setting when called without arguments, and then require only
+/// read access.
 fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
     let words: Vec<&str> = name.split('/').collect();
     let ["admin", ref admin_words @ ..] = words[..] else {
@@ -52,8 +53,8 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
     })
 }
 
-/// Returns the `iam:` actions that a command requires too, so that `tenfour:*` alone cannot take
-/// over a user.
+/// Returns the `iam:` actions that a command requires in addition to its `required_action`. They
+/// prevent a caller who has only `tenfour:*` from taking over another user's account.
 fn additional_actions(name: &str) -> &'static [&'static str] {
     match name.strip_prefix("admin/user/") {
         None => &[],
@@ -66,20 +67,20 @@ fn additional_actions(name: &str) -> &'static [&'static str] {
     }
 }
 
-/// Returns the commands that have no subcommands, with their names.
-fn leaves(command: &Command) -> Vec<(String, &Command)> {
+/// Returns the commands that have no subcommands, each with its path, such as `admin/node/drain`.
+fn leaf_commands(command: &Command) -> Vec<(String, &Command)> {
     let mut commands = Vec::new();
     for child in command.get_subcommands() {
         let name = child.get_name();
-        let descendants = leaves(child).into_iter();
-        commands.extend(descendants.map(|(rest, leaf)| (format!("{name}/{rest}"), leaf)));
+        let descendants = leaf_commands(child).into_iter();
+        commands.extend(descendants.map(|(subpath, leaf)| (format!("{name}/{subpath}"), leaf)));
         commands.extend((!child.has_subcommands()).then(|| (name.to_owned(), child)));
     }
     commands
 }
 
-/// Returns a call's operation and its IAM action.
-fn parse(
+/// Parses an admin API call. Returns the operation and the IAM action that it requires.
+fn parse_call(
     name: &str,
     fields: &Map<String, Value>,
 ) -> Result<(Operation, &'static str), InvalidCommand> {
@@ -88,19 +89,19 @@ fn parse(
     let command = name
         .split('/')
         .try_fold(&definitions, Command::find_subcommand);
-    let words = to_words(command.ok_or(InvalidCommand::Unknown)?, fields)
+    let argument_words = to_words(command.ok_or(InvalidCommand::Unknown)?, fields)
         .map_err(InvalidCommand::Arguments)?;
-    let names = ["tenfour"]
+    let command_words = ["tenfour"]
         .into_iter()
         .chain(name.split('/'))
         .map(str::to_owned);
     let operation = definitions
-        .try_get_matches_from(names.chain(words))
+        .try_get_matches_from(command_words.chain(argument_words))
         .and_then(|matches| Operation::from_arg_matches(&matches))
         .map_err(|error| {
             let text = error.to_string();
-            let problem = text.split("\n\n").next().unwrap_or_default();
-            InvalidCommand::Arguments(problem.trim_start_matches("error: ").to_owned())
+            let first_paragraph = text.split("\n\n").next().unwrap_or_default();
+            InvalidCommand::Arguments(first_paragraph.trim_start_matches("error: ").to_owned())
         })?;
     Ok((operation, action))
 }
@@ -108,8 +109,9 @@ fn parse(
 struct HostedCommands(Arc<CommandHost>);
 
 impl std::fmt::Debug for HostedCommands {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_tuple("HostedCommands")
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .debug_tuple("HostedCommands")
             .field(&self.0.name)
             .finish()
     }
@@ -126,7 +128,7 @@ impl Commands for HostedCommands {
         name: &str,
         fields: &Map<String, Value>,
     ) -> Result<PreparedCommand, InvalidCommand> {
-        let ((operation, action), host) = (parse(name, fields)?, self.0.clone());
+        let ((operation, action), host) = (parse_call(name, fields)?, self.0.clone());
         let mut audited_arguments = fields.clone();
         audited_arguments.retain(|field, _| !SECRET_FIELDS.contains(&field.as_str()));
         Ok(PreparedCommand {
@@ -155,19 +157,19 @@ impl Commands for HostedCommands {
 
 /// Returns the OpenAPI path items of the commands that the admin API offers.
 pub fn openapi_paths() -> Map<String, Value> {
-    let describe = |(name, command): (String, &Command)| {
+    let to_path_item = |(name, command): (String, &Command)| {
         let properties: Map<_, _> = api_arguments(command)
-            .map(|argument| (field_name(argument), schema(argument)))
+            .map(|argument| (field_name(argument), argument_schema(argument)))
             .collect();
         let required_arguments =
             api_arguments(command).filter(|argument| argument.is_required_set());
-        let required: Vec<_> = required_arguments.map(field_name).collect();
+        let required_fields: Vec<_> = required_arguments.map(field_name).collect();
         let mut operation = json!({
             "operationId": name.replace(['/', '-'], "_"),
             "summary": command.get_about().map(ToString::to_string),
             "x-iam-action": required_action(&name, true)?,
             "requestBody": { "content": { "application/json": { "schema": {
-                "type": "object", "properties": properties, "required": required, "additionalProperties": false,
+                "type": "object", "properties": properties, "required": required_fields, "additionalProperties": false,
             } } } },
             "responses": {
                 "200": { "$ref": "#/components/responses/Command" },
@@ -182,13 +184,13 @@ pub fn openapi_paths() -> Map<String, Value> {
         }
         Some((format!("{PATH_PREFIX}{name}"), json!({ "post": operation })))
     };
-    leaves(&definitions())
+    leaf_commands(&definitions())
         .into_iter()
-        .filter_map(describe)
+        .filter_map(to_path_item)
         .collect()
 }
 
-fn schema(argument: &Arg) -> Value {
+fn argument_schema(argument: &Arg) -> Value {
     let integer_types = [
         TypeId::of::<u8>(),
         TypeId::of::<u16>(),
@@ -228,13 +230,15 @@ mod tests {
     use crate::commands::operation::arguments::to_json;
 
     fn parse_json(name: &str, fields: &Value) -> Result<(Operation, &'static str), InvalidCommand> {
-        parse(name, fields.as_object().unwrap())
+        parse_call(name, fields.as_object().unwrap())
     }
 
     #[test]
     fn every_command_that_needs_no_cluster_key_is_offered() {
         let (definitions, paths) = (definitions(), openapi_paths());
-        let names = leaves(&definitions).into_iter().map(|(name, _)| name);
+        let names = leaf_commands(&definitions)
+            .into_iter()
+            .map(|(name, _)| name);
         let missing_names: Vec<_> = names
             .filter(|name| !paths.contains_key(&format!("{PATH_PREFIX}{name}")))
             .collect();
@@ -259,7 +263,7 @@ mod tests {
             let (name, fields) = to_json(&matches).unwrap();
             let expected = Operation::from_arg_matches(&matches).unwrap();
             assert_eq!(
-                format!("{:?}", parse(&name, &fields).unwrap().0),
+                format!("{:?}", parse_call(&name, &fields).unwrap().0),
                 format!("{expected:?}")
             );
         }
@@ -295,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn small_numbers_are_described_as_integers() {
+    fn narrow_integer_arguments_are_described_as_integers() {
         let paths = openapi_paths();
         let body = &paths[&format!("{PATH_PREFIX}admin/stripes")]["post"]["requestBody"];
         let properties = &body["content"]["application/json"]["schema"]["properties"];
@@ -303,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn showing_a_setting_needs_less_than_changing_it() {
+    fn showing_a_setting_requires_only_read_access() {
         let action_for = |fields| parse_json("admin/rebalance", &fields).unwrap().1;
         assert_eq!(action_for(json!({})), GET_CLUSTER);
         assert_eq!(action_for(json!({ "pause": true })), UPDATE_CLUSTER);

@@ -65,8 +65,8 @@ pub enum IndexCommand {
         key: ObjectKey,
         /// Headers for the object that the upload will create.
         headers: Headers,
-        /// The checksum algorithm that the client chose, and whether it is full-object rather than
-        /// composite.
+        /// The checksum algorithm that the client chose, and the checksum type: true for
+        /// full-object, false for composite.
         checksum: Option<(ChecksumKind, bool)>,
         created_ms: u64,
     },
@@ -97,23 +97,24 @@ pub enum IndexCommand {
         key: ObjectKey,
         upload: UploadId,
     },
-    /// Applies a change from group 0 (internal: sent by the fence driver). Fences are numbered, so
-    /// repeating one has no effect.
+    /// Applies a change from group 0 (internal: sent by the leader of group 0). Fences are
+    /// numbered, so repeating one has no effect.
     Fence {
         /// The fence's sequence number in group 0.
         number: u64,
         fence: Fence,
     },
-    /// Advances a lease's watermark, which says which of the gateway's commands, stripes and reads
-    /// have finished. Stored replies below the watermark are discarded. The data of overwritten or
-    /// deleted objects is released once no reader can still see it (`Watermark::reads_below`).
+    /// Advances a lease's watermark: the point up to which the gateway's commands, stripes and
+    /// reads have finished. Stored replies below the watermark are discarded. The data of
+    /// overwritten or deleted objects is released once no reader can still see it
+    /// (`Watermark::reads_below`).
     Watermark {
         lease: LeaseId,
         watermark: Watermark,
     },
-    /// Removes the overrides of shards that repair has stored on their home disk. Nodes send this
-    /// command without a lease, so its reply is not recorded. A shard is skipped if its override
-    /// has changed or its slot has moved in the meantime.
+    /// Removes the overrides of shards that repair has moved back to their home disks. Nodes send
+    /// this command without a lease, so its reply is not recorded. A shard is skipped if its
+    /// override has changed or its slot has moved in the meantime.
     ClearOverrides {
         /// Epoch of the map that defines the home disks. Must not be later than the last epoch that
         /// this group has committed in a fence.
@@ -123,8 +124,9 @@ pub enum IndexCommand {
     /// Adds the next batch of stripe rows to the secondary index for [`StripeSelector`] (internal:
     /// repeated by the group's leader until the index is complete).
     IndexStripes { limit: u32 },
-    /// Updates the overrides of shards that repair has moved because one node held too many shards
-    /// of the same stripe. A shard is skipped if its override has changed in the meantime.
+    /// Updates the overrides of shards that repair has moved to other nodes. Repair does this when
+    /// one node holds too many shards of a stripe. A shard is skipped if its override has changed
+    /// in the meantime.
     SpreadShards {
         /// The shards, and their new disks.
         shards: Vec<(DisplacedShard, DiskId)>,
@@ -210,8 +212,8 @@ pub enum IndexCommand {
         /// The stripes that the extents in `to` reference.
         stripes: Vec<StripeRow>,
     },
-    /// Counts the usage of the next batch of rows whose keys a split will move to the new group
-    /// (internal: sent by the group's leader).
+    /// Prepares a split by counting the usage of the keys that will move to the new group, one
+    /// batch of rows per command (internal: sent by the group's leader).
     CountLeavingUsage {
         /// Approximate maximum number of rows.
         limit: u32,
@@ -230,10 +232,12 @@ pub enum IndexCommand {
         version: VersionRef,
         copy: EncryptedCopy,
     },
-    /// Adds the next stripe rows to the [`ShapeCounts`], which are kept up to date from then on.
-    /// Sent by the gateways of a small cluster without a lease, and its reply is not recorded.
+    /// Adds the next batch of stripe rows to the [`ShapeCounts`]. Once a row has been counted, the
+    /// counts follow its changes. In a small cluster, gateways send this command without a lease,
+    /// so its reply is not recorded.
     CountShapes { limit: u32 },
-    /// Points a version, or one of its parts, at a new copy of its data, changing nothing else.
+    /// Replaces the data of a version, or of one of its parts, with a copy in new stripes. Nothing
+    /// else changes.
     Restripe {
         bucket: BucketId,
         key: ObjectKey,
@@ -281,7 +285,8 @@ pub enum IndexCommand {
     },
 }
 
-/// The ciphertext of a version, durable but not yet committed.
+/// An encrypted copy of a version's data. Its shards are durable, but no metadata refers to them
+/// yet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncryptedCopy {
     /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if the
@@ -309,12 +314,12 @@ pub struct DisplacedShard {
 /// also commits, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fence {
-    /// Buckets or users changed. Commands authorized under an earlier version must be authorized
-    /// again.
+    /// Buckets or users changed. Commands authorized under an earlier config version must be
+    /// authorized again.
     Config(ConfigVersion),
-    /// Announces a new map epoch. The epoch's slot moves precede this fence, in `Moves` fences. If
-    /// a stripe from an earlier epoch is committed later, each of its shards whose slot has moved
-    /// gets an override.
+    /// Announces a new map epoch. The epoch's slot moves precede this fence, in `Moves` fences. A
+    /// stripe that was written under an earlier epoch may be committed after this fence. It then
+    /// gets an override for each shard whose slot has moved.
     Epoch(Epoch),
     /// A batch of an epoch's slot moves. The epoch's `Epoch` fence follows the last batch.
     Moves {
@@ -329,12 +334,13 @@ pub enum Fence {
     LeaseEnded(LeaseId),
     /// The bucket is being deleted, and commits to it are rejected.
     BucketClosed(BucketId),
-    /// The bucket was not empty, and accepts commits again.
+    /// The deletion failed because the bucket was not empty, so the bucket accepts commits again.
     BucketReopened(BucketId),
     /// The bucket was deleted.
     BucketRemoved(BucketId),
-    /// Commits that place shards on these disks are rejected from now on. Such a commit comes from
-    /// a write under an older map, in which the disks still had slots.
+    /// Commits that place shards on these disks are rejected from now on. Such a commit can only
+    /// come from a write that used an older map, in which these disks still had placement group
+    /// slots.
     DisksClosed(Vec<DiskId>),
     /// Reverses `DisksClosed`.
     DisksOpened(Vec<DiskId>),
@@ -344,7 +350,7 @@ pub enum Fence {
     /// Each group's share of a bucket's quota. Commits that exceed the share are rejected.
     QuotaShares {
         bucket: BucketId,
-        /// Incremented by every redistribution.
+        /// Incremented each time the quota is redistributed among the groups.
         revision: u64,
         /// A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
@@ -371,7 +377,8 @@ pub enum Fence {
     },
 }
 
-/// Maximum number of moves per fence, which keeps its Raft entry far below the size limit.
+/// Maximum number of slot moves per fence. This keeps the fence's Raft entry far below the size
+/// limit.
 pub const MOVES_MAX: usize = 16 << 10;
 
 /// The reassignment of a placement group's slot to another disk.
@@ -392,8 +399,8 @@ pub struct Watermark {
     pub commands_below: u64,
     /// Every stripe of the lease below this counter is committed or abandoned.
     pub stripes_below: u64,
-    /// Every read of the lease that saw this group's state at a log index below this value has
-    /// finished.
+    /// The gateway has finished every read that is based on this group's state at a lower log
+    /// index.
     pub reads_below: u64,
 }
 
@@ -479,8 +486,8 @@ pub enum IndexQuery {
         /// The half-open byte range whose segments are returned; `None` for HEAD.
         range: Option<(u64, u64)>,
     },
-    /// More segments of a version that is being read. If the version is replaced, it remains
-    /// available until the reader's watermark passes the log index of the replacement.
+    /// More segments of a version that is being read. An overwritten or deleted version remains
+    /// readable until the reader's watermark passes the log index at which it was replaced.
     Segments {
         bucket: BucketId,
         key: ObjectKey,
@@ -507,10 +514,10 @@ pub enum IndexQuery {
         after: u32,
         limit: u32,
     },
-    /// Whether the bucket holds no object and no upload in this group.
+    /// Whether this group holds no versions and no uploads of the bucket.
     IsEmpty { bucket: BucketId },
-    /// Stripe rows in id order, for checks and repair. A page with fewer rows than both `limit` and
-    /// [`STRIPES_MAX`] is the last page.
+    /// Stripe rows in id order, for checks and repair. A page is the last one if it has fewer than
+    /// min(`limit`, [`STRIPES_MAX`]) rows.
     Stripes { after: Option<StripeId>, limit: u32 },
     /// An object's manifest, and the segments of one part. The manifest's body lists only that
     /// part, and is empty if the part does not exist. If the object was not uploaded in parts, the
@@ -533,7 +540,7 @@ pub enum IndexQuery {
     StripesAt {
         selectors: Vec<StripeSelector>,
         after: Option<StripeId>,
-        /// Approximate limit.
+        /// Approximate maximum number of results.
         limit: u32,
     },
     /// The ids of the stripes in some placement groups.
@@ -541,7 +548,7 @@ pub enum IndexQuery {
         groups: Vec<PlacementGroupId>,
         after: Option<StripeId>,
         up_to: Option<StripeId>,
-        /// Approximate limit.
+        /// Approximate maximum number of results.
         limit: u32,
     },
     /// Like `Object` and `ObjectPart`, for a specific version, which may be a delete marker.
@@ -596,7 +603,7 @@ pub enum IndexQuery {
         /// Maximum object size.
         bytes_max: u32,
     },
-    /// The number of stripes of each shape.
+    /// The number of stripes of each shape (number of data shards).
     Shapes,
     /// Like `Version` for the current version of each key, with the segments of a half-open byte
     /// range. The sender must check that the keys still belong to this group afterwards.

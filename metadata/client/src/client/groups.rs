@@ -1,17 +1,17 @@
 //! Routes requests to metadata groups 1..n, including during a split.
 //!
 //! Each response carries the config version of the last split that its group knows of (the split
-//! version). If this client's split version differs, a request for a single key is sent to the
-//! key's current group.
+//! version). If it differs from this client's split version, a request for a single key is resent
+//! to the group that now owns the key.
 //!
 //! A group-wide response (such as a listing) is valid only if the client's and the group's split
 //! versions match. Otherwise, rows moved by the split could be missed or seen twice. A scan over
-//! all groups has therefore seen all rows if the set of groups
-//! ([`Metadata::index_groups`]) is unchanged at its end.
+//! all groups is therefore complete if the set of groups ([`Metadata::index_groups`]) did not
+//! change during the scan.
 //!
-//! A stripe's id names the group that the stripe was written for, but after splits its objects may
-//! belong to several groups. Queries about a stripe's state, and repair's updates, therefore go to
-//! that group and to all groups split from it.
+//! A stripe's id names the group that the stripe was written for, but after splits the stripe's
+//! objects may belong to several groups. Stripe state queries and repair's override updates
+//! therefore go to the original group and to all groups split from it.
 
 use crate::api::index::replication::QueueChange;
 use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
@@ -27,7 +27,7 @@ use tenfour_types::{BucketId, MetaGroupId, ObjectKey, StripeId, key_slot};
 use tokio::time::Instant;
 
 /// Delay before retrying a group that has not learned of a split yet.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const SPLIT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the key that a query is about, if any.
 fn query_key(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
@@ -57,7 +57,7 @@ fn depends_on_key_ownership(query: &IndexQuery) -> bool {
         | IndexQuery::StripesWithOverrides { .. }
         | IndexQuery::StripesAt { .. }
         | IndexQuery::StripeIds { .. } => true,
-        // Bucket 0 holds no client objects; a query for it only probes the group.
+        // Bucket 0 holds no client objects; querying it only checks that the group responds.
         IndexQuery::IsEmpty { bucket } => bucket.0 > 0,
         _ => false,
     }
@@ -183,7 +183,7 @@ impl Metadata {
             match command_key(&envelope.command).and_then(|key| group_for_key(&config, key)) {
                 Some(group) if group != current_group => current_group = group,
                 _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
-                _ => tokio::time::sleep(RETRY_INTERVAL).await,
+                _ => tokio::time::sleep(SPLIT_RETRY_INTERVAL).await,
             }
         }
     }
@@ -217,11 +217,11 @@ impl Metadata {
             IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
                 Ok((group, self.query_stripe_states(group, stripes).await?))
             }
-            _ => self.query_routed(group, &query).await,
+            _ => self.query_following_splits(group, &query).await,
         }
     }
 
-    async fn query_routed(
+    async fn query_following_splits(
         &self,
         group: MetaGroupId,
         query: &IndexQuery,
@@ -262,7 +262,7 @@ impl Metadata {
                 }
                 None if !is_group_behind => return Err(MetadataError::GroupSplit),
                 _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
-                _ => tokio::time::sleep(RETRY_INTERVAL).await,
+                _ => tokio::time::sleep(SPLIT_RETRY_INTERVAL).await,
             }
         }
     }
@@ -302,7 +302,7 @@ impl Metadata {
         );
         let mut merged_result: Option<(VersionedIndexResponse, Vec<StripeState>)> = None;
         for related_group in &related_groups {
-            let (_, mut response) = self.query_routed(*related_group, &query).await?;
+            let (_, mut response) = self.query_following_splits(*related_group, &query).await?;
             let IndexResponse::StripeStates(group_states) =
                 std::mem::replace(&mut response.response, IndexResponse::IsEmpty(true))
             else {
@@ -318,7 +318,7 @@ impl Metadata {
                         merged_states
                             .into_iter()
                             .zip(group_states)
-                            .map(|(left, right)| merge_states(left, right))
+                            .map(|(left, right)| merge_stripe_states(left, right))
                             .collect(),
                     )
                 }
@@ -338,7 +338,7 @@ impl Metadata {
 
 /// Merges the states that two related groups report for one stripe. A shard is still needed if
 /// either group's row needs it, or if a row may still be committed.
-fn merge_states(left: StripeState, right: StripeState) -> StripeState {
+fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
     match (left, right) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,
         (StripeState::Unknown, StripeState::Unknown) => StripeState::Unknown,
@@ -354,7 +354,7 @@ fn merge_states(left: StripeState, right: StripeState) -> StripeState {
         ) => {
             let extra_overrides: Vec<_> = other_overrides
                 .into_iter()
-                .filter(|entry| !overrides.contains(entry))
+                .filter(|shard_override| !overrides.contains(shard_override))
                 .collect();
             overrides.extend(extra_overrides);
             StripeState::Referenced { group, overrides }
@@ -420,7 +420,7 @@ mod tests {
             ),
             (unknown_state.clone(), unknown_state.clone(), unknown_state),
         ] {
-            assert_eq!(merge_states(left, right), expected);
+            assert_eq!(merge_stripe_states(left, right), expected);
         }
     }
 }

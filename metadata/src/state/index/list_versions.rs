@@ -1,8 +1,9 @@
 //! Lists a page of one group's object versions. Merges current and noncurrent versions in key
 //! order, newest first within a key.
 //!
-//! Costs one seek for each of the two cursors per page, plus two seeks per common prefix. The
-//! versions under a common prefix are skipped, except for a few that were read ahead.
+//! There is one cursor for current versions and one for noncurrent versions. Each cursor seeks once
+//! per page, and once more per common prefix. The versions under a common prefix are skipped,
+//! except for a few that were read ahead.
 
 use super::list::common_prefix;
 use super::slots::{self, KeySlotMap};
@@ -19,10 +20,10 @@ use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 
 /// Size in bytes at which a page is truncated. The entry limit alone is not enough, because tags
 /// can be long.
-const PAGE_BYTES: usize = 1 << 20;
-/// Initial number of rows to read ahead when listing with a delimiter. It is small, because rows
-/// under a common prefix are discarded. The readahead grows with each batch, and is reset at each
-/// common prefix.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Initial number of rows to read ahead when listing with a delimiter. The number is small, because
+/// rows under a common prefix are discarded. The readahead grows with each batch, and is reset at
+/// each common prefix.
 const INITIAL_READAHEAD: usize = 4;
 
 pub(super) fn list(
@@ -52,11 +53,11 @@ pub(super) fn list(
     while let Some(ListedVersion {
         key,
         mut attributes,
-        head: manifest_header,
+        manifest_header,
         ..
     }) = merging_cursor.next()?
     {
-        if page.entries.len() == limit || page_bytes >= PAGE_BYTES {
+        if page.entries.len() == limit || page_bytes >= PAGE_BYTES_MAX {
             page.is_truncated = true;
             break;
         }
@@ -105,30 +106,34 @@ struct ListedVersion {
     row_key: Vec<u8>,
     key: String,
     attributes: Attributes,
-    head: ManifestHead,
+    manifest_header: ManifestHead,
 }
 
 /// Iterates in order over either current or noncurrent versions, with readahead.
 struct VersionCursor {
     /// Prefix shared by all row keys.
     key_prefix: Vec<u8>,
-    start: Vec<u8>,
+    start_key: Vec<u8>,
     buffered_rows: VecDeque<ListedVersion>,
     /// Number of rows to read in the next batch.
-    readahead: usize,
+    readahead_rows: usize,
     is_exhausted: bool,
-    parse_key: fn(&[u8]) -> Option<String>,
+    parse_object_key: fn(&[u8]) -> Option<String>,
 }
 
 impl VersionCursor {
-    fn new(key_prefix: Vec<u8>, readahead: usize, parse_key: fn(&[u8]) -> Option<String>) -> Self {
+    fn new(
+        key_prefix: Vec<u8>,
+        readahead_rows: usize,
+        parse_object_key: fn(&[u8]) -> Option<String>,
+    ) -> Self {
         Self {
-            start: key_prefix.clone(),
+            start_key: key_prefix.clone(),
             key_prefix,
             buffered_rows: VecDeque::new(),
-            readahead,
+            readahead_rows,
             is_exhausted: false,
-            parse_key,
+            parse_object_key,
         }
     }
 
@@ -140,11 +145,11 @@ impl VersionCursor {
         if self.buffered_rows.is_empty() && !self.is_exhausted {
             let Self {
                 key_prefix,
-                start: start_key,
+                start_key,
                 buffered_rows,
-                readahead: readahead_rows,
+                readahead_rows,
                 is_exhausted,
-                parse_key,
+                parse_object_key,
             } = self;
             *is_exhausted = true;
             rows::scan_prefix(
@@ -157,7 +162,7 @@ impl VersionCursor {
                     {
                         return Ok(ScanControl::Continue);
                     }
-                    let key = parse_key(row_key).ok_or_else(|| {
+                    let key = parse_object_key(row_key).ok_or_else(|| {
                         TableError::Corrupt("an object version's row has an invalid key".into())
                     })?;
                     let (attributes, manifest_header) = VersionRow::decode_head(value)?;
@@ -165,7 +170,7 @@ impl VersionCursor {
                         row_key: row_key.to_vec(),
                         key,
                         attributes,
-                        head: manifest_header,
+                        manifest_header,
                     });
                     *is_exhausted = buffered_rows.len() < *readahead_rows;
                     Ok(if *is_exhausted {
@@ -192,14 +197,14 @@ impl VersionCursor {
         {
             self.buffered_rows.pop_front();
         }
-        self.start = std::mem::take(&mut self.start).max(target_key);
+        self.start_key = std::mem::take(&mut self.start_key).max(target_key);
     }
 }
 
 struct MergingCursor<'a> {
     table: &'a dyn Table,
     request: &'a VersionsRequest,
-    current: VersionCursor,
+    current_cursor: VersionCursor,
     noncurrent_cursor: VersionCursor,
     /// The object key at which the previous page ended, and the id of that key's newest version.
     /// `None` if the key no longer has versions.
@@ -213,7 +218,7 @@ impl<'a> MergingCursor<'a> {
     fn new(
         table: &'a dyn Table,
         request: &'a VersionsRequest,
-        readahead: usize,
+        readahead_rows: usize,
     ) -> Result<Self, TableError> {
         let (bucket, prefix) = (request.bucket, request.prefix.as_str());
         let parse_current_key = |row_key: &[u8]| {
@@ -221,17 +226,20 @@ impl<'a> MergingCursor<'a> {
                 .get(8..)
                 .and_then(|key| String::from_utf8(key.to_vec()).ok())
         };
-        let current_cursor =
-            VersionCursor::new(keys::object(bucket, prefix), readahead, parse_current_key);
+        let current_cursor = VersionCursor::new(
+            keys::object(bucket, prefix),
+            readahead_rows,
+            parse_current_key,
+        );
         let noncurrent_cursor = VersionCursor::new(
             keys::noncurrent_of_prefix(bucket, prefix),
-            readahead,
+            readahead_rows,
             keys::parse_noncurrent,
         );
         Ok(Self {
             table,
             request,
-            current: current_cursor,
+            current_cursor,
             noncurrent_cursor,
             resume_point: None,
             owned_slots: slots::ownership_filter(table)?,
@@ -251,7 +259,7 @@ impl<'a> MergingCursor<'a> {
         let bucket = request.bucket;
         let key_successor = [keys::object(bucket, key), vec![0]].concat();
         let (Some(version), Ok(object_key)) = (*version, ObjectKey::new(key)) else {
-            self.current.seek(key_successor);
+            self.current_cursor.seek(key_successor);
             self.noncurrent_cursor
                 .seek(keys::prefix_end(keys::noncurrent_of_key(bucket, key)));
             return Ok(());
@@ -267,7 +275,7 @@ impl<'a> MergingCursor<'a> {
             // The listing marker names a null or imported version that has been deleted, so its
             // position is unknown. Restart at the key's newest version: duplicates are better than
             // omissions.
-            self.current.seek(keys::object(bucket, key));
+            self.current_cursor.seek(keys::object(bucket, key));
             self.noncurrent_cursor
                 .seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
@@ -275,7 +283,7 @@ impl<'a> MergingCursor<'a> {
         let is_current_and_older_than_marker = |found_version: &versions::FoundVersion| {
             found_version.is_current && found_version.row.attributes.id.rank() < marker_id.rank()
         };
-        self.current.seek(
+        self.current_cursor.seek(
             if newest_version
                 .as_ref()
                 .is_some_and(is_current_and_older_than_marker)
@@ -295,12 +303,14 @@ impl<'a> MergingCursor<'a> {
     /// Skips all rows under `prefix`.
     fn skip_prefix(&mut self, prefix: &str) {
         let bucket = self.request.bucket;
-        self.current
+        self.current_cursor
             .seek(keys::prefix_end(keys::object(bucket, prefix)));
         self.noncurrent_cursor
             .seek(keys::prefix_end(keys::noncurrent_of_prefix(bucket, prefix)));
-        (self.current.readahead, self.noncurrent_cursor.readahead) =
-            (INITIAL_READAHEAD, INITIAL_READAHEAD);
+        (
+            self.current_cursor.readahead_rows,
+            self.noncurrent_cursor.readahead_rows,
+        ) = (INITIAL_READAHEAD, INITIAL_READAHEAD);
     }
 
     /// Returns the next version. A key's current version precedes its noncurrent ones.
@@ -310,7 +320,7 @@ impl<'a> MergingCursor<'a> {
             .peek(self.table, self.owned_slots.as_ref())?
             .map(|row| row.key.as_str());
         let current_key = self
-            .current
+            .current_cursor
             .peek(self.table, self.owned_slots.as_ref())?
             .map(|row| row.key.as_str());
         let is_current = match (current_key, noncurrent_key) {
@@ -318,7 +328,7 @@ impl<'a> MergingCursor<'a> {
             (current_key, _) => current_key.is_some(),
         };
         let cursor = if is_current {
-            &mut self.current
+            &mut self.current_cursor
         } else {
             &mut self.noncurrent_cursor
         };

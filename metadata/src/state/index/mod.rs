@@ -1,16 +1,17 @@
 //! State machine of metadata groups 1..n.
 //!
-//! Every client command passes the same admission check: its lease must be live, it must not have
-//! been decided before, and it must have been authorized against the latest bucket and user
-//! configuration. The command is then run. Its reply is recorded under its id, atomically with its
-//! changes, so that a retry gets the same reply and changes nothing.
+//! Every client command passes the same admission check: the sender's lease must be live, the
+//! command must have no recorded reply, and it must have been authorized against the latest bucket
+//! and user configuration. The command is then run. Its reply is recorded under its id, atomically
+//! with its changes, so that a retry gets the same reply and changes nothing.
 //!
 //! **Which rejections are recorded.** A rejection is recorded if a later state could turn it into a
 //! success: a failed precondition, a missing upload, or a closed bucket (which may be reopened).
-//! Without the record, a duplicate could take effect after the sender had received a failure.
+//! Without the record, a delayed duplicate of the command could succeed after the sender was told
+//! that it had failed.
 //!
 //! Permanent rejections are not recorded, since the same envelope is always rejected again:
-//! `StaleConfig` (versions only increase), `LeaseEnded` (an ended lease is never revived),
+//! `StaleConfig` (config versions only increase), `LeaseEnded` (an ended lease is never revived),
 //! `BelowWatermark` and `StaleEpoch`. The sender retries such commands under a new id. `KeyMoved`
 //! is not recorded either: the same command is resent to the group that now owns the key.
 //!
@@ -283,7 +284,7 @@ fn lease_row(table: &dyn Table, lease: LeaseId) -> Result<Option<LeaseRow>, Tabl
 }
 
 fn apply_client_command(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
     command: &IndexCommand,
@@ -296,7 +297,7 @@ fn apply_client_command(
             manifest,
             stripes,
         } => object::put(
-            group,
+            txn,
             id,
             lease,
             (*bucket, key),
@@ -313,7 +314,7 @@ fn apply_client_command(
             stripes,
             new_version,
         } => object::put(
-            group,
+            txn,
             id,
             lease,
             (*bucket, key),
@@ -326,7 +327,7 @@ fn apply_client_command(
             bucket,
             key,
             precondition,
-        } => object::delete(group, id, (*bucket, key), precondition),
+        } => object::delete(txn, id, (*bucket, key), precondition),
         IndexCommand::CreateUpload {
             bucket,
             key,
@@ -339,7 +340,7 @@ fn apply_client_command(
                 checksum: *checksum,
                 headers: headers.clone(),
             };
-            multipart::create(group, id, (*bucket, key), &row)
+            multipart::create(txn, id, (*bucket, key), &row)
         }
         IndexCommand::PutPart {
             bucket,
@@ -347,7 +348,7 @@ fn apply_client_command(
             upload,
             part,
             stripes,
-        } => multipart::put_part(group, id, lease, (*bucket, key), *upload, part, stripes),
+        } => multipart::put_part(txn, id, lease, (*bucket, key), *upload, part, stripes),
         IndexCommand::CompleteUpload {
             bucket,
             key,
@@ -355,7 +356,7 @@ fn apply_client_command(
             precondition,
             manifest,
         } => multipart::complete(
-            group,
+            txn,
             id,
             (*bucket, key),
             *upload,
@@ -371,7 +372,7 @@ fn apply_client_command(
             manifest,
             new_version,
         } => multipart::complete(
-            group,
+            txn,
             id,
             (*bucket, key),
             *upload,
@@ -388,7 +389,7 @@ fn apply_client_command(
             deleted_ms,
             bypass_governance,
         } => versions::delete(
-            group,
+            txn,
             id,
             (*bucket, key),
             *version,
@@ -422,7 +423,7 @@ fn apply_client_command(
             change,
             notification,
         } => versions::change_attributes(
-            group,
+            txn,
             (*bucket, key),
             *version,
             change,
@@ -432,7 +433,7 @@ fn apply_client_command(
             bucket,
             key,
             upload,
-        } => multipart::abort(group, id, (*bucket, key), *upload),
+        } => multipart::abort(txn, id, (*bucket, key), *upload),
         IndexCommand::Repack {
             bucket,
             key,
@@ -441,7 +442,7 @@ fn apply_client_command(
             to,
             stripes,
         } => repack::repack(
-            group,
+            txn,
             id,
             lease,
             (*bucket, key),
@@ -454,13 +455,13 @@ fn apply_client_command(
             key,
             version,
             copy,
-        } => encrypt::encrypt(group, id, lease, (*bucket, key), *version, copy),
+        } => encrypt::encrypt(txn, id, lease, (*bucket, key), *version, copy),
         IndexCommand::Restripe {
             bucket,
             key,
             version,
             copy,
-        } => restripe::restripe(group, id, lease, (*bucket, key), *version, copy),
+        } => restripe::restripe(txn, id, lease, (*bucket, key), *version, copy),
         IndexCommand::PlaceVersion {
             bucket,
             key,
@@ -518,7 +519,8 @@ fn apply_client_command(
     }
 }
 
-/// Rejects a key that belongs to another group, and a bucket that is closed or removed.
+/// Rejects a command if its key belongs to another group, or if its bucket is being deleted or is
+/// gone.
 fn check_bucket_and_key(
     txn: &IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
@@ -528,8 +530,8 @@ fn check_bucket_and_key(
     }
     let owns_key = |slots: slots::KeySlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::KeySlotMap::load(txn.table, txn.head.group)?.is_none_or(owns_key) {
-        // Older releases cannot decode `KeyMoved`, so use it only after a split. No group is split
-        // while an older release is running.
+        // Older releases cannot decode `KeyMoved`, so return it only after a split. That is safe,
+        // because no group is split while an older release is running.
         let was_split = slots::last_split_version(txn.table)? > ConfigVersion(0);
         let rejection = if was_split {
             IndexRejection::KeyMoved
@@ -554,10 +556,10 @@ fn malformed(reason: &str) -> IndexRejection {
 /// Evaluates to the `Ok` value of a check, or returns the check's rejection from the enclosing
 /// function as `Ok(Err(..))`.
 macro_rules! reject {
-    ($checked:expr) => {
-        match $checked {
+    ($check_result:expr) => {
+        match $check_result {
             Ok(value) => value,
-            Err(refusal) => return Ok(Err(refusal)),
+            Err(rejection) => return Ok(Err(rejection)),
         }
     };
 }

@@ -2,9 +2,9 @@
 //! turns an ordered list of parts into the object.
 //!
 //! After completion, the parts stay in their own table, and the object's manifest references them
-//! by number and version. A completed upload is remembered until its object is released. A repeated
-//! completion therefore gets the original reply, even under a new command id (as when a client
-//! retries after a lost response).
+//! by number and version. The record of a completed upload is kept until the object has been
+//! deleted and its data released. A repeated completion therefore gets the original reply, even
+//! under a new command id (as when a client retries after a lost response).
 
 use super::insertion::Insertion;
 use super::object::CurrentObject;
@@ -28,14 +28,14 @@ use tenfour_types::{
 pub(super) fn create(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     upload_row: &UploadRow,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
     rows::put(
         txn.table,
         Space::Uploads,
-        open_upload_key(object, UploadId(command_id)),
+        open_upload_key(bucket_and_key, UploadId(command_id)),
         upload_row,
     )?;
     Ok(Ok(IndexDone::Done))
@@ -46,7 +46,7 @@ pub(super) fn put_part(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
     part: &Part,
     stripes: &[StripeRow],
@@ -56,8 +56,8 @@ pub(super) fn put_part(
             "invalid part number, or the part's version is not the command id",
         )));
     }
-    reject!(check_bucket_and_key(txn, object)?);
-    reject!(check_upload_exists(txn, object, upload_id)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
     let validated_stripes = reject!(stripes::check(
         txn,
         command_id,
@@ -72,15 +72,15 @@ pub(super) fn put_part(
     let usage_before = Usage::parts(old_part.as_ref().map_or(0, |old_part| old_part.size));
     reject!(usage::check_quota(
         txn.table,
-        object.0,
+        bucket_and_key.0,
         usage_before,
         Usage::parts(part.size)
     )?);
     validated_stripes.write(txn.table)?;
-    let upload_key = open_upload_key(object, upload_id);
+    let upload_key = open_upload_key(bucket_and_key, upload_id);
     usage::record_change(
         txn.table,
-        object.0,
+        bucket_and_key.0,
         UsageRow::Upload(&upload_key),
         usage_before,
         Usage::parts(part.size),
@@ -104,13 +104,13 @@ pub(super) fn complete(
     insertion: Option<Insertion<'_>>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
-    let completed_key = keys::upload(
+    let completed_upload_key = keys::upload(
         upload_tag::COMPLETED,
         bucket_and_key.0,
         bucket_and_key.1.as_str(),
         upload_id,
     );
-    if let Some(encoded_row) = txn.table.get(Space::Uploads, &completed_key)? {
+    if let Some(encoded_row) = txn.table.get(Space::Uploads, &completed_upload_key)? {
         let CompletedRow { version, etag } = rows::decode_head(&encoded_row)?;
         let version_id = rows::decode(&encoded_row)
             .map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
@@ -142,7 +142,7 @@ pub(super) fn complete(
         }
     };
     let (unlisted_part_numbers, all_parts_bytes) =
-        reject!(check_parts(txn, upload_id, manifest.size, parts)?);
+        reject!(validate_listed_parts(txn, upload_id, manifest.size, parts)?);
     let current_object = CurrentObject::load(txn.table, bucket_and_key)?;
     reject!(current_object.check_precondition(precondition));
 
@@ -151,7 +151,7 @@ pub(super) fn complete(
         etag: manifest.etag,
     };
     let (parts_usage, object_usage) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
-    let success = match insertion {
+    let result = match insertion {
         None => {
             reject!(current_object.check_replaceable(txn)?);
             reject!(usage::check_quota(
@@ -161,7 +161,12 @@ pub(super) fn complete(
                 object_usage
             )?);
             current_object.replace(txn, command_id, bucket_and_key, Some(manifest))?;
-            rows::put(txn.table, Space::Uploads, completed_key, &completed_row)?;
+            rows::put(
+                txn.table,
+                Space::Uploads,
+                completed_upload_key,
+                &completed_row,
+            )?;
             IndexDone::Completed {
                 version: command_id,
                 etag: manifest.etag,
@@ -180,7 +185,7 @@ pub(super) fn complete(
                 completed: completed_row,
                 id: version_id,
             };
-            rows::put(txn.table, Space::Uploads, completed_key, &row)?;
+            rows::put(txn.table, Space::Uploads, completed_upload_key, &row)?;
             IndexDone::CompletedVersion {
                 version: command_id,
                 etag: manifest.etag,
@@ -208,26 +213,26 @@ pub(super) fn complete(
             },
         )?;
     }
-    Ok(Ok(success))
+    Ok(Ok(result))
 }
 
 /// Aborts the upload and queues its parts for release.
 pub(super) fn abort(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
-    reject!(check_upload_exists(txn, object, upload_id)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
     let (upload_key, (parts_bytes, _)) = (
-        open_upload_key(object, upload_id),
+        open_upload_key(bucket_and_key, upload_id),
         usage::parts_size_and_count(txn.table, upload_id)?,
     );
     let parts_usage = Usage::parts(parts_bytes);
     usage::record_change(
         txn.table,
-        object.0,
+        bucket_and_key.0,
         UsageRow::Upload(&upload_key),
         parts_usage,
         Usage::default(),
@@ -243,12 +248,12 @@ fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload_id: UploadId) -
 
 fn check_upload_exists(
     txn: &IndexTxn<'_>,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
 ) -> Result<Result<(), IndexRejection>, TableError> {
     let upload_row = txn
         .table
-        .get(Space::Uploads, &open_upload_key(object, upload_id))?;
+        .get(Space::Uploads, &open_upload_key(bucket_and_key, upload_id))?;
     Ok(if upload_row.is_some() {
         Ok(())
     } else {
@@ -258,7 +263,7 @@ fn check_upload_exists(
 
 /// Validates the parts that the client listed. Returns the numbers of the uploaded parts that were
 /// not listed, and the total size of all uploaded parts.
-fn check_parts(
+fn validate_listed_parts(
     txn: &IndexTxn<'_>,
     upload_id: UploadId,
     object_size: u64,

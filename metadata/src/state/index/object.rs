@@ -47,7 +47,8 @@ pub(super) fn put(
         stripes
     )?);
 
-    // Write the stripe rows before releasing anything, because a release may modify the same rows.
+    // Write the new stripe rows before any old data is released, because the release may modify the
+    // same rows.
     let Some(insertion) = insertion else {
         reject!(current_object.check_replaceable(txn)?);
         reject!(usage::check_quota(
@@ -84,7 +85,7 @@ pub(super) fn delete(
     let current_object = CurrentObject::load(txn.table, object)?;
     reject!(current_object.check_precondition(precondition));
     reject!(current_object.check_replaceable(txn)?);
-    let existed = current_object.row.is_some();
+    let existed = current_object.header_and_encoded_row.is_some();
     if existed {
         current_object.replace(txn, command_id, object, None)?;
     }
@@ -95,7 +96,7 @@ pub(super) fn delete(
 pub(super) struct CurrentObject {
     row_key: Vec<u8>,
     attributes: Attributes,
-    row: Option<(ManifestHead, Vec<u8>)>,
+    header_and_encoded_row: Option<(ManifestHead, Vec<u8>)>,
 }
 
 impl CurrentObject {
@@ -108,14 +109,14 @@ impl CurrentObject {
             return Ok(Self {
                 row_key,
                 attributes: Attributes::default(),
-                row: None,
+                header_and_encoded_row: None,
             });
         };
         let (attributes, manifest_header) = VersionRow::decode_head(&encoded_row)?;
         Ok(Self {
             row_key,
             attributes,
-            row: Some((manifest_header, encoded_row)),
+            header_and_encoded_row: Some((manifest_header, encoded_row)),
         })
     }
 
@@ -124,7 +125,7 @@ impl CurrentObject {
         precondition: &Precondition,
     ) -> Result<(), IndexRejection> {
         conditions::check_precondition(
-            self.row
+            self.header_and_encoded_row
                 .as_ref()
                 .map(|(manifest_header, _)| manifest_header),
             precondition,
@@ -132,7 +133,7 @@ impl CurrentObject {
     }
 
     pub(super) fn usage(&self) -> Usage {
-        self.row
+        self.header_and_encoded_row
             .as_ref()
             .map_or(Usage::default(), |(manifest_header, _)| {
                 Usage::object(manifest_header.size)
@@ -153,8 +154,8 @@ impl CurrentObject {
         versions::check_lock(txn, &self.attributes, false)
     }
 
-    /// Replaces the object with `new_manifest`, or deletes it. The old version moves to
-    /// `Space::ReplacedVersions`, and is released once no reader needs it.
+    /// Replaces the object with `new_manifest`, or deletes the object if that is `None`. The old
+    /// version moves to `Space::ReplacedVersions`, and is released once no reader needs it.
     pub(super) fn replace(
         self,
         txn: &mut IndexTxn<'_>,
@@ -175,14 +176,14 @@ impl CurrentObject {
             Some(manifest) => rows::put(txn.table, Space::Objects, self.row_key, manifest)?,
             None => txn.table.remove(Space::Objects, &self.row_key),
         }
-        let Some((manifest_header, old_row)) = self.row else {
+        let Some((manifest_header, old_encoded_row)) = self.header_and_encoded_row else {
             return Ok(());
         };
         let replaced_row = ReplacedRow {
             replaced_at_index: txn.log_index,
             bucket,
             key: key.as_str().to_owned(),
-            manifest: VersionRow::decode(&old_row)?.manifest,
+            manifest: VersionRow::decode(&old_encoded_row)?.manifest,
         };
         rows::put(
             txn.table,

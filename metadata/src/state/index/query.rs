@@ -20,9 +20,9 @@ use tenfour_types::{
     VersionId, VersionRef,
 };
 
-/// The header with an upload's storage class, which upload listings include.
+/// The header that holds an upload's storage class. Upload listings include it.
 const STORAGE_CLASS_HEADER: &str = "x-amz-storage-class";
-/// The header with an upload's initiator and grants.
+/// The header that holds an upload's initiator and ACL grants.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Listings omit an [`ACL_HEADER`] longer than this, so that a full page fits into a message.
 const LISTED_ACL_BYTES_MAX: usize = 1024;
@@ -39,9 +39,9 @@ pub fn query_index(
     let is_invalid_bucket =
         bucket_of(query).is_some_and(|bucket| !keys::is_valid_bucket_id(bucket));
     let response = if is_invalid_bucket {
-        execute(&MemoryTable::default(), query)?
+        execute_query(&MemoryTable::default(), query)?
     } else {
-        execute(table, query)?
+        execute_query(table, query)?
     };
     Ok(VersionedIndexResponse {
         config: GroupHead::load(table)?.config,
@@ -71,7 +71,7 @@ fn bucket_of(query: &IndexQuery) -> Option<BucketId> {
     }
 }
 
-fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, TableError> {
+fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, TableError> {
     Ok(match query {
         IndexQuery::Object { bucket, key, range } => {
             IndexResponse::Object(query_object(table, (*bucket, key), *range)?)
@@ -123,7 +123,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             *start_after,
             *limit,
         )?),
-        IndexQuery::IsEmpty { bucket } => IndexResponse::IsEmpty(is_empty(table, *bucket)?),
+        IndexQuery::IsEmpty { bucket } => IndexResponse::IsEmpty(is_bucket_empty(table, *bucket)?),
         IndexQuery::Stripes {
             after: start_after,
             limit,
@@ -496,7 +496,11 @@ impl SegmentCollector<'_> {
     }
 
     fn load_stripe_row(&self, stripe_id: StripeId) -> Result<Arc<StripeRow>, TableError> {
-        if let Some(last_segment) = self.segments.last().filter(|last| last.row.id == stripe_id) {
+        if let Some(last_segment) = self
+            .segments
+            .last()
+            .filter(|segment| segment.row.id == stripe_id)
+        {
             return Ok(Arc::clone(&last_segment.row));
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &stripe_id.to_bytes())?;
@@ -609,7 +613,7 @@ fn list_parts(
     }))
 }
 
-fn is_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
+fn is_bucket_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
     let (mut has_no_rows, owned_slots) = (true, slots::ownership_filter(table)?);
     let object_prefix = keys::object(bucket, "");
     let noncurrent_prefix = keys::noncurrent_of_prefix(bucket, "");

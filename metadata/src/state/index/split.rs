@@ -3,13 +3,13 @@
 //!
 //! The split takes effect at the fence
 //! [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split), an entry in the parent's
-//! log. Every replica keeps a copy of the parent's tables, and applies the parent's entries to it
-//! up to that fence. [`split_off`] then turns the copy into the child's tables. Afterwards each
-//! group trims (removes) the rows of the other group's keys.
+//! log. Every replica makes a copy of the parent's tables, and applies the parent's log entries to
+//! the copy up to that fence. [`split_off`] then turns the copy into the child's tables. Afterwards
+//! each group trims (removes) the rows of the other group's keys.
 //!
-//! A stripe may hold objects of both groups. Both groups then have a row for it under its original
-//! id, which contains the parent's group id. A shard is garbage only when neither group needs it,
-//! so stripe state queries go to the parent and all its descendants.
+//! A stripe may hold objects of both groups. Both groups then have a row for that stripe, under the
+//! original stripe id, which contains the parent's group id. A shard is garbage only when neither
+//! group needs it, so stripe state queries go to the parent and all its descendants.
 
 use super::release::queue_release;
 use super::slots::{self, KeySlotMap, LeavingKeys};
@@ -23,8 +23,8 @@ use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
-/// Objects with at most this many extents are freed immediately. Larger ones go through the release
-/// queue, like replaced versions.
+/// Trimming frees an object immediately if it has at most this many extents. Larger ones go through
+/// the release queue, like replaced versions.
 const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 
 /// Progress of removing the rows whose keys belong to another group.
@@ -69,8 +69,8 @@ pub(super) fn cancel(txn: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<(), 
     leaving::clear(txn.table)
 }
 
-/// Applies the new slot assignment. Commands for keys that this group no longer owns are rejected
-/// from now on.
+/// Applies the new assignment of key slots to groups. Commands for keys that this group no longer
+/// owns are rejected from now on.
 pub(super) fn apply_split(
     txn: &mut IndexTxn<'_>,
     child: MetaGroupId,
@@ -101,11 +101,11 @@ pub(super) fn apply_split(
     if changed_slots.is_empty() {
         return Ok(());
     }
-    let matches_announced_split = LeavingKeys::load(txn.table)?.is_some_and(|leaving_keys| {
+    let is_leaving_usage_known = LeavingKeys::load(txn.table)?.is_some_and(|leaving_keys| {
         leaving_keys.child == child && leaving_keys.slots == changed_slots
     }) && super::usage::is_usage_counted(txn.table)?
         && leaving::is_counted(txn.table)?;
-    if matches_announced_split {
+    if is_leaving_usage_known {
         leaving::split_usage(txn.table)?;
     } else {
         leaving::recount(txn.table)?;
@@ -146,7 +146,8 @@ pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), Tab
     super::events::clear(table)
 }
 
-/// Returns the log index at which `child` was split from this group, if it was.
+/// Returns the log index at which `child` was split from this group, or `None` if there was no such
+/// split.
 pub fn split_log_index(table: &dyn Table, child: MetaGroupId) -> Result<Option<u64>, TableError> {
     rows::get(table, Space::State, &keys::split_at(child))
 }
@@ -303,11 +304,14 @@ fn trim_uploads(
     start_after: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
-    let prefix_and_cursor = (&[upload_tag::OPEN][..], start_after);
-    let (unowned_rows, last_key) =
-        scan_unowned_rows(txn.table, Space::Uploads, prefix_and_cursor, limit, |key| {
-            owned_slots.owns_upload_row(key)
-        })?;
+    let prefix_and_start_after = (&[upload_tag::OPEN][..], start_after);
+    let (unowned_rows, last_key) = scan_unowned_rows(
+        txn.table,
+        Space::Uploads,
+        prefix_and_start_after,
+        limit,
+        |key| owned_slots.owns_upload_row(key),
+    )?;
     for (row_key, _) in unowned_rows {
         txn.table.remove(Space::Uploads, &row_key);
         if let Some((_, upload)) = keys::parse_upload(&row_key) {

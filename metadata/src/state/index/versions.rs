@@ -4,9 +4,9 @@
 //! GET, PUT and LIST does not depend on the number of versions. Noncurrent versions and delete
 //! markers are stored in a separate key range, newest first within a key.
 //!
-//! Invariant: a key without a current object either has no noncurrent versions, or its newest
-//! version is a delete marker. A key has at most one null version. If the null version is
-//! noncurrent, a separate row points to it, because its id does not give its position. The same
+//! Invariant: if a key has versions but no current object, its newest version is a delete marker. A
+//! key has at most one null version. If the null version is noncurrent, a separate row points to
+//! it, because its id does not give its position. The same
 //! holds for imported versions.
 
 use super::conditions::check_precondition;
@@ -110,7 +110,7 @@ pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
 /// The existing versions that a new version affects.
 pub(super) struct PriorVersions {
     newest: Option<FoundVersion>,
-    /// The null version, if it will be replaced and is not the newest.
+    /// The key's null version. Set only if the new version will replace it, and it is not `newest`.
     null_version: Option<FoundVersion>,
     replaced_usage: Usage,
 }
@@ -137,15 +137,15 @@ pub(super) fn find_prior_versions(
             replaced_usage: Usage::default(),
         }));
     }
-    let is_newest_null = newest
+    let is_newest_null_or_absent = newest
         .as_ref()
         .is_none_or(|found_version| found_version.row.attributes.id.is_null());
-    let null_version = if is_newest_null {
+    let null_version = if is_newest_null_or_absent {
         None
     } else {
         find(txn.table, object, Some(VersionRef::Null))?
     };
-    let replaced_version = if is_newest_null {
+    let replaced_version = if is_newest_null_or_absent {
         newest.as_ref()
     } else {
         null_version.as_ref()
@@ -310,7 +310,7 @@ pub(super) fn delete(
     // Without a version id, the request refers to the current object.
     let found_version = find(txn.table, object, version)?
         .filter(|found_version| version.is_some() || found_version.is_current);
-    reject!(check_conditions(
+    reject!(check_delete_conditions(
         txn,
         object,
         conditions,
@@ -341,7 +341,7 @@ pub(super) fn delete(
                 &found_version.row.manifest,
             )?;
         }
-        remove(txn, command_id, object, found_version)?;
+        delete_permanently(txn, command_id, object, found_version)?;
         deleted_id_and_is_marker
     } else {
         let prior_versions = reject!(find_prior_versions(txn, object, marker_version.versioning)?);
@@ -460,7 +460,7 @@ pub(super) fn change_attributes(
     Ok(Ok(IndexDone::Version(id)))
 }
 
-fn check_conditions(
+fn check_delete_conditions(
     txn: &IndexTxn<'_>,
     object: ObjectPath<'_>,
     conditions: &DeleteConditions,
@@ -473,7 +473,7 @@ fn check_conditions(
         &conditions.object
     ));
     let field_matches = |expected_value: Option<u64>, get_field: fn(&Manifest) -> u64| {
-        // As in S3, these conditions hold for a missing object.
+        // As in S3, these conditions are satisfied if the object does not exist.
         expected_value.is_none_or(|expected| {
             found_version
                 .is_none_or(|found_version| get_field(&found_version.row.manifest) == expected)
@@ -550,7 +550,7 @@ pub(super) fn check_lock(
 
 /// Removes a version permanently. The newest remaining version becomes current, unless it is a
 /// delete marker.
-pub(super) fn remove(
+pub(super) fn delete_permanently(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,
     object: ObjectPath<'_>,
@@ -642,8 +642,9 @@ fn remove_noncurrent(txn: &mut IndexTxn<'_>, object: ObjectPath<'_>, id: Version
     );
 }
 
-/// Queues a removed version's data, to be freed once no reader needs it. A command calls this at
-/// most once: it either deletes one version or replaces the key's only null version.
+/// Queues a removed version's data, to be freed once no reader needs it. This is called at most
+/// once per command, because a command either deletes one version or replaces the key's only null
+/// version.
 pub(super) fn queue_version_release(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,

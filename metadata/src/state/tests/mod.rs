@@ -61,8 +61,8 @@ pub(super) fn etag(seed: u64) -> ETag {
     }
 }
 
-/// Builds a stripe row and an extent that covers it. The stripe id is derived from the command id;
-/// `number` distinguishes the stripes of one command.
+/// Builds a stripe row, and an extent that covers the whole stripe. The stripe id is derived from
+/// the command id; `number` distinguishes the stripes of one command.
 pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Extent) {
     let stripe_id = StripeId {
         meta_group: GROUP,
@@ -333,7 +333,8 @@ impl Replica {
             .response
     }
 
-    /// Returns an object's version and size, and asserts that its segments cover exactly its bytes.
+    /// Returns an object's version and size. Asserts that the object's segments cover all of it,
+    /// without gaps.
     pub(super) fn object(&self, key_name: &str) -> Option<(CommandId, u64)> {
         let query = IndexQuery::Object {
             bucket: BUCKET,
@@ -410,10 +411,10 @@ impl Replica {
                 return;
             }
             let log_index = self.applied_index;
-            let accepted_per_lease: Vec<bool> = [1, 2]
+            let is_lease_live: Vec<bool> = [1, 2]
                 .map(|lease| self.publish_watermark(lease, 0, log_index).is_ok())
                 .to_vec();
-            if !accepted_per_lease.contains(&true) {
+            if !is_lease_live.contains(&true) {
                 // With no live lease, any fence triggers the release.
                 self.fence(Fence::Epoch(Epoch(1)));
             }

@@ -14,8 +14,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
-/// Creates a replica and applies `steps`, each a key and a kind: 0 writes a null version, 1 adds a
-/// delete marker, and any other kind writes a new version.
+/// Creates a replica and applies `steps`. Each step is an object key and a number: 0 writes a null
+/// version, 1 adds a delete marker, and any other number writes a new version.
 fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
     let mut replica = Replica::new();
     for (sequence, (name, step_kind)) in (1..).zip(steps) {
@@ -34,7 +34,7 @@ fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
     replica
 }
 
-fn list(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
+fn list_versions(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
     match query_index(table, 1, &IndexQuery::Versions(request.clone()))
         .unwrap()
         .response
@@ -44,7 +44,7 @@ fn list(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
     }
 }
 
-fn request(delimiter: Option<&str>, limit: u32) -> VersionsRequest {
+fn versions_request(delimiter: Option<&str>, limit: u32) -> VersionsRequest {
     let (prefix, delimiter) = (String::new(), delimiter.map(str::to_owned));
     VersionsRequest {
         bucket: BUCKET,
@@ -119,7 +119,7 @@ fn naive_listing(
     (entries, has_more)
 }
 
-fn steps() -> impl Strategy<Value = Vec<(String, u8)>> {
+fn any_steps() -> impl Strategy<Value = Vec<(String, u8)>> {
     prop::collection::vec(("[ab/\\x00é]{1,3}", 0..4u8), 1..40)
 }
 
@@ -128,7 +128,7 @@ proptest! {
 
     #[test]
     fn version_listing_page_matches_model(
-        steps in steps(),
+        steps in any_steps(),
         prefix in "[ab/é]{0,2}",
         delimiter in prop::option::of("/|é|b|\\x00|"),
         after in prop::option::of((any::<Index>(), 0..5u8)),
@@ -151,19 +151,19 @@ proptest! {
             };
             (entry.key.clone(), version)
         });
-        let request = VersionsRequest { prefix, delimiter, after, ..request(None, limit) };
-        let page = list(&replica.table, &request);
+        let request = VersionsRequest { prefix, delimiter, after, ..versions_request(None, limit) };
+        let page = list_versions(&replica.table, &request);
         prop_assert_eq!((page.entries, page.is_truncated), naive_listing(&versions(&replica), &request));
     }
 
     #[test]
-    fn concatenated_version_pages_equal_full_listing(steps in steps(), has_delimiter: bool, page_size in 1..5u32) {
+    fn concatenated_version_pages_equal_full_listing(steps in any_steps(), has_delimiter: bool, page_size in 1..5u32) {
         let replica = replica_with_versions(&steps);
         let delimiter = has_delimiter.then_some("/");
-        let full_listing = list(&replica.table, &request(delimiter, 1000)).entries;
-        let (mut request, mut paged_entries) = (request(delimiter, page_size), Vec::new());
+        let full_listing = list_versions(&replica.table, &versions_request(delimiter, 1000)).entries;
+        let (mut request, mut paged_entries) = (versions_request(delimiter, page_size), Vec::new());
         loop {
-            let page = list(&replica.table, &request);
+            let page = list_versions(&replica.table, &request);
             request.after = page.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(version) => {
                     (version.key.clone(), Some(VersionRef::Id(version.attributes.id)))
@@ -206,12 +206,12 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
         seek_count: Cell::new(0),
         rows: Cell::new(0),
     };
-    let page = list(&counting_table, &request(Some("/"), 1000));
+    let page = list_versions(&counting_table, &versions_request(Some("/"), 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (10, false));
     let (seeks, rows) = (counting_table.seek_count.take(), counting_table.rows.take());
     assert!(seeks <= 25 && rows <= 60, "{seeks} seeks, {rows} rows");
 
-    let page = list(&counting_table, &request(None, 1000));
+    let page = list_versions(&counting_table, &versions_request(None, 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (1000, true));
     assert!(counting_table.seek_count.take() <= 5 && counting_table.rows.take() <= 1002);
 

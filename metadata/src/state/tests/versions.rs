@@ -12,9 +12,9 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
 
-const NAMES: [&str; 4] = ["a", "a\0", "a/b", "ü"];
+const KEY_NAMES: [&str; 4] = ["a", "a\0", "a/b", "ü"];
 /// Initial cluster time.
-const NOW_MS: u64 = 1000;
+const INITIAL_TIME_MS: u64 = 1000;
 /// Retention period of the versions that the test creates with Object Lock retention.
 const RETENTION_MS: u64 = 100;
 
@@ -67,15 +67,15 @@ enum Op {
     },
 }
 
-fn ops() -> impl Strategy<Value = Vec<Op>> {
-    let (name, version_choice, upload) = (0..NAMES.len(), 0..6usize, 0..3usize);
+fn any_ops() -> impl Strategy<Value = Vec<Op>> {
+    let (name, version_choice, upload) = (0..KEY_NAMES.len(), 0..6usize, 0..3usize);
     let op = prop_oneof![
         10 => (name.clone(), 0..9usize, 0..9usize)
             .prop_map(|(name, attributes_kind, precondition)| Op::Put { name, attributes_kind, precondition }),
         8 => (name.clone(), version_choice.clone(), 0..12usize, any::<bool>())
-            .prop_map(|(name, version_choice, condition, bypass)| Op::Delete { name, version_choice, condition, bypass_governance: bypass }),
+            .prop_map(|(name, version_choice, condition, bypass_governance)| Op::Delete { name, version_choice, condition, bypass_governance }),
         4 => (name.clone(), version_choice, 0..7usize, any::<bool>())
-            .prop_map(|(name, version_choice, change, bypass)| Op::ChangeAttributes { name, version_choice, change, bypass_governance: bypass }),
+            .prop_map(|(name, version_choice, change, bypass_governance)| Op::ChangeAttributes { name, version_choice, change, bypass_governance }),
         2 => name.prop_map(|name| Op::CreateUpload { name }),
         3 => (upload.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
             .prop_map(|(upload, number, bytes)| Op::PutPart { upload, number, bytes }),
@@ -84,7 +84,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         4 => (1..3u64).prop_map(|lease| Op::Watermark { lease }),
         3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::SetVersioning { is_enabled }),
         2 => Just(Op::AdvanceTime),
-        1 => (0..9u64).prop_map(|upto| Op::AcknowledgeEvents { last_number: upto }),
+        1 => (0..9u64).prop_map(|last_number| Op::AcknowledgeEvents { last_number }),
         3 => (1..4u32).prop_map(|limit| Op::CountUsage { limit }),
     ];
     prop::collection::vec(op, 1..100)
@@ -200,7 +200,7 @@ impl Model {
                 ..
             } => {
                 check_precondition(self.current(key.as_str()), precondition)?;
-                self.add(
+                self.add_version(
                     key.as_str(),
                     Version::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
@@ -212,22 +212,22 @@ impl Model {
                 key,
                 precondition,
                 manifest,
-                new_version: options,
+                new_version: version_params,
                 ..
             } => {
                 check_precondition(self.current(key.as_str()), precondition)?;
                 let attributes = Attributes {
                     id: assigned_id,
-                    ..options.attributes.clone()
+                    ..version_params.attributes.clone()
                 };
-                let event_kind = options
+                let event_kind = version_params
                     .notification
                     .as_ref()
                     .map(|notification| notification.kind);
-                self.add(
+                self.add_version(
                     key.as_str(),
                     Version::from_manifest(manifest, attributes),
-                    options,
+                    version_params,
                     event_kind,
                 )?;
                 Ok(IndexDone::Version(assigned_id))
@@ -252,7 +252,7 @@ impl Model {
                 ..
             } => {
                 let name = key.as_str();
-                let position = self.position(name, *version);
+                let position = self.version_position(name, *version);
                 let position = position.filter(|position| {
                     version.is_some() || !self.versions_by_key[name][*position].attributes.is_marker
                 });
@@ -286,7 +286,7 @@ impl Model {
                     .map(|notification| notification.kind);
                 if version.is_none() && marker.versioning != Versioning::Off {
                     let version = Version::marker(envelope.id, *deleted_ms, assigned_id);
-                    self.add(
+                    self.add_version(
                         name,
                         version,
                         marker,
@@ -327,7 +327,7 @@ impl Model {
                     IndexRejection::NoSuchKey
                 };
                 let position = self
-                    .position(key.as_str(), *version)
+                    .version_position(key.as_str(), *version)
                     .ok_or(not_found_error.clone())?;
                 let attributes =
                     &mut self.versions_by_key.get_mut(key.as_str()).unwrap()[position].attributes;
@@ -403,7 +403,7 @@ impl Model {
                 key,
                 upload,
                 manifest,
-                new_version: options,
+                new_version: version_params,
                 ..
             } => {
                 if let Some(&(version, etag, id)) = self.completed_uploads.get(upload) {
@@ -411,13 +411,13 @@ impl Model {
                 }
                 let attributes = Attributes {
                     id: assigned_id,
-                    ..options.attributes.clone()
+                    ..version_params.attributes.clone()
                 };
                 self.complete(
                     *upload,
                     key.as_str(),
                     Version::from_manifest(manifest, attributes),
-                    options,
+                    version_params,
                 )?;
                 Ok(IndexDone::CompletedVersion {
                     version: manifest.version,
@@ -440,7 +440,7 @@ impl Model {
         upload: UploadId,
         name: &str,
         version: Version,
-        options: &NewVersion,
+        version_params: &NewVersion,
     ) -> Result<(), IndexRejection> {
         let (_, parts) = self
             .uploads
@@ -462,11 +462,11 @@ impl Model {
             return Err(IndexRejection::PartTooSmall(*number));
         }
         let completion = (version.command_id, version.etag, version.attributes.id);
-        self.add(
+        self.add_version(
             name,
             version,
-            options,
-            options
+            version_params,
+            version_params
                 .notification
                 .as_ref()
                 .map(|notification| notification.kind),
@@ -477,17 +477,17 @@ impl Model {
     }
 
     /// Adds `version` as the newest version of a key and queues `event`, if any.
-    fn add(
+    fn add_version(
         &mut self,
         name: &str,
         version: Version,
-        options: &NewVersion,
+        version_params: &NewVersion,
         event: Option<EventKind>,
     ) -> Result<(), IndexRejection> {
         let id = version.attributes.id;
-        let is_versioning_enabled = options.versioning == Versioning::Enabled;
+        let is_versioning_enabled = version_params.versioning == Versioning::Enabled;
         let null_position = self
-            .position(name, Some(VersionRef::Null))
+            .version_position(name, Some(VersionRef::Null))
             .filter(|_| !is_versioning_enabled);
         if let Some(position) = null_position {
             self.check_lock(&self.versions_by_key[name][position], false)?;
@@ -497,7 +497,7 @@ impl Model {
             assert_eq!(
                 id.nonce,
                 if is_versioning_enabled {
-                    options.nonce
+                    version_params.nonce
                 } else {
                     0
                 }
@@ -564,7 +564,7 @@ impl Model {
         }
     }
 
-    fn position(&self, name: &str, version: Option<VersionRef>) -> Option<usize> {
+    fn version_position(&self, name: &str, version: Option<VersionRef>) -> Option<usize> {
         let versions = self.versions_by_key.get(name)?;
         versions.iter().position(|candidate| match version {
             None => true,
@@ -581,7 +581,7 @@ impl Model {
             .filter(|version| !version.attributes.is_marker)
     }
 
-    fn is_live(&self, command_id: CommandId) -> bool {
+    fn has_version(&self, command_id: CommandId) -> bool {
         self.versions_by_key
             .values()
             .flatten()
@@ -590,7 +590,7 @@ impl Model {
 
     /// Returns all versions as a listing would.
     fn entries(&self) -> Vec<VersionListEntry> {
-        let key_entries = |(name, versions): (&String, &Vec<Version>)| {
+        let entries_of_key = |(name, versions): (&String, &Vec<Version>)| {
             let entry = |(position, version): (usize, &Version)| {
                 // Listings omit grants.
                 let mut attributes = version.attributes.clone();
@@ -608,7 +608,10 @@ impl Model {
             };
             versions.iter().enumerate().map(entry).collect::<Vec<_>>()
         };
-        self.versions_by_key.iter().flat_map(key_entries).collect()
+        self.versions_by_key
+            .iter()
+            .flat_map(entries_of_key)
+            .collect()
     }
 }
 
@@ -644,7 +647,7 @@ struct Harness {
     sent_commands: Vec<Envelope<IndexCommand>>,
     uploads: Vec<(UploadId, &'static str)>,
     read_watermarks: [u64; 2],
-    next_sequence: u64,
+    last_sequence: u64,
 }
 
 impl Harness {
@@ -652,11 +655,11 @@ impl Harness {
         let (mut replica, model) = (
             Replica::new(),
             Model {
-                now_ms: NOW_MS,
+                now_ms: INITIAL_TIME_MS,
                 ..Model::default()
             },
         );
-        replica.fence(Fence::Time(NOW_MS));
+        replica.fence(Fence::Time(INITIAL_TIME_MS));
         let (versioning, sent_commands, uploads) = (Versioning::Off, Vec::new(), Vec::new());
         Self {
             replica,
@@ -665,7 +668,7 @@ impl Harness {
             sent_commands,
             uploads,
             read_watermarks: [0; 2],
-            next_sequence: 0,
+            last_sequence: 0,
         }
     }
 
@@ -701,8 +704,8 @@ impl Harness {
                 self.replica.fence(Fence::Time(self.model.now_ms - 1));
             }
             ref client_op => {
-                self.next_sequence += 1;
-                let id = id(1 + self.next_sequence % 2, self.next_sequence);
+                self.last_sequence += 1;
+                let id = id(1 + self.last_sequence % 2, self.last_sequence);
                 if let Some(command) = self.build_command(id, client_op) {
                     let envelope = envelope(id, into_shared_stripe(id, command));
                     self.sent_commands.push(envelope.clone());
@@ -733,15 +736,15 @@ impl Harness {
         if reply != expected {
             // The replica forgets a completed upload once the resulting version is deleted and
             // released.
-            let is_forgotten = match expected {
+            let is_upload_forgotten = match expected {
                 Ok(
                     IndexDone::Completed { version, .. }
                     | IndexDone::CompletedVersion { version, .. },
-                ) => !self.model.is_live(version),
+                ) => !self.model.has_version(version),
                 _ => false,
             };
             assert!(
-                is_forgotten && reply == Err(IndexRejection::NoSuchUpload),
+                is_upload_forgotten && reply == Err(IndexRejection::NoSuchUpload),
                 "{envelope:?}: got {reply:?}, expected {expected:?}"
             );
             self.model.replies.insert(envelope.id, reply);
@@ -758,12 +761,18 @@ impl Harness {
             } => {
                 let size = [0, 1, 1, 13 * MIB][id.sequence as usize % 4];
                 let precondition =
-                    self.build_precondition(self.model.current(NAMES[name]), precondition);
-                let put = put_command(id, NAMES[name], size, etag(id.sequence % 3), precondition);
-                let options = self.new_version(id, attributes_kind, EventKind::Put);
+                    self.build_precondition(self.model.current(KEY_NAMES[name]), precondition);
+                let put = put_command(
+                    id,
+                    KEY_NAMES[name],
+                    size,
+                    etag(id.sequence % 3),
+                    precondition,
+                );
+                let version_params = self.new_version(id, attributes_kind, EventKind::Put);
                 let is_plain_put = self.versioning == Versioning::Off
-                    && options.notification.is_none()
-                    && options.attributes == Attributes::default();
+                    && version_params.notification.is_none()
+                    && version_params.attributes == Attributes::default();
                 match put {
                     IndexCommand::PutObject {
                         bucket,
@@ -777,7 +786,7 @@ impl Harness {
                         precondition,
                         manifest,
                         stripes,
-                        new_version: options,
+                        new_version: version_params,
                     },
                     put => put,
                 }
@@ -788,17 +797,17 @@ impl Harness {
                 condition,
                 bypass_governance,
             } => {
-                let version = self.pick_version(NAMES[name], version_choice);
+                let version = self.pick_version(KEY_NAMES[name], version_choice);
                 let marker = self.new_version(id, 0, EventKind::Deleted);
                 if self.versioning == Versioning::Off
                     && version.is_none()
                     && marker.notification.is_none()
                 {
-                    return Some(delete_command(NAMES[name]));
+                    return Some(delete_command(KEY_NAMES[name]));
                 }
-                let position = self.model.position(NAMES[name], version);
+                let position = self.model.version_position(KEY_NAMES[name], version);
                 let existing_version =
-                    position.map(|position| &self.model.versions_by_key[NAMES[name]][position]);
+                    position.map(|position| &self.model.versions_by_key[KEY_NAMES[name]][position]);
                 let conditions = DeleteConditions {
                     object: self.build_precondition(existing_version, condition),
                     modified_s: (condition == 6).then_some(id.sequence % 2),
@@ -819,7 +828,7 @@ impl Harness {
                 };
                 IndexCommand::DeleteVersion {
                     bucket,
-                    key: key(NAMES[name]),
+                    key: key(KEY_NAMES[name]),
                     version,
                     conditions,
                     marker,
@@ -851,18 +860,18 @@ impl Harness {
                     },
                 };
                 let event_notification = notification(id, EventKind::TagsPut);
-                let version = self.pick_version(NAMES[name], version_choice);
+                let version = self.pick_version(KEY_NAMES[name], version_choice);
                 IndexCommand::ChangeAttributes {
                     bucket,
-                    key: key(NAMES[name]),
+                    key: key(KEY_NAMES[name]),
                     version,
                     change,
                     notification: event_notification,
                 }
             }
             Op::CreateUpload { name } => {
-                self.uploads.push((UploadId(id), NAMES[name]));
-                create_upload_command(NAMES[name])
+                self.uploads.push((UploadId(id), KEY_NAMES[name]));
+                create_upload_command(KEY_NAMES[name])
             }
             Op::PutPart {
                 upload,
@@ -887,7 +896,7 @@ impl Harness {
                     .into_iter()
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
-                let options = self.new_version(id, attributes_kind, EventKind::Complete);
+                let version_params = self.new_version(id, attributes_kind, EventKind::Complete);
                 match complete_command(id, name, upload, &parts) {
                     IndexCommand::CompleteUpload {
                         bucket,
@@ -901,7 +910,7 @@ impl Harness {
                         upload,
                         precondition,
                         manifest,
-                        new_version: options,
+                        new_version: version_params,
                     },
                     command => command,
                 }
@@ -979,8 +988,8 @@ impl Harness {
         }
     }
 
-    /// Picks the version that a request refers to: none, the null version, one of the two newest,
-    /// or a removed one.
+    /// Picks the version id for a request: no id, the null version, the last removed version, or
+    /// one of the two newest versions.
     fn pick_version(&self, name: &str, choice: usize) -> Option<VersionRef> {
         let version_ref = |version: &Version| VersionRef::Id(version.attributes.id);
         match choice {
@@ -1029,7 +1038,7 @@ impl Harness {
 
     fn assert_same_versions(&self) {
         assert_eq!(versions(&self.replica), self.model.entries());
-        for name in NAMES {
+        for name in KEY_NAMES {
             let current_version = self
                 .model
                 .current(name)
@@ -1213,7 +1222,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn versions_match_model_and_replay_is_deterministic(ops in ops()) {
+    fn versions_match_model_and_replay_is_deterministic(ops in any_ops()) {
         let first_replica = replay(&ops);
         prop_assert!(first_replica.table == replay(&ops).table, "replaying the same commands must produce the same rows");
     }
@@ -1226,7 +1235,7 @@ pub(super) fn put_version(
     versioning: Versioning,
     attributes: Attributes,
 ) -> IndexCommand {
-    let options = NewVersion {
+    let version_params = NewVersion {
         versioning,
         nonce: 7,
         attributes,
@@ -1245,7 +1254,7 @@ pub(super) fn put_version(
             precondition,
             manifest,
             stripes,
-            new_version: options,
+            new_version: version_params,
         },
         other => other,
     }
@@ -1385,7 +1394,7 @@ fn object_without_attributes_uses_feature_level_2_format() {
     replica.run(id(1, 3), set_tags(Vec::new())).unwrap();
     assert_eq!(stored_row(&replica), manifest.to_bytes());
     // Once versioning is enabled, the existing object becomes the null version, which is the key's
-    // oldest.
+    // oldest version.
     replica
         .run(
             id(1, 4),
@@ -1462,8 +1471,8 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
         put
     };
     // Queue a large object for release ahead of the small object in the shared stripe. Each command
-    // releases only a limited amount, so the watermark commands get no further than the large
-    // object, and the later PUTs release the small one.
+    // releases only a limited amount of data. The watermark commands therefore release only part of
+    // the large object, and the later PUTs release the small one.
     let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run(id(1, 1), large_put).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();

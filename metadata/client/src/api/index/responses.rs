@@ -19,16 +19,16 @@ use tenfour_types::{
 /// which it was read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionedIndexResponse {
-    /// The last config version that the group has committed in a fence. If it is newer than the
-    /// caller's, the caller must authorize the request again.
+    /// The last config version that the group has committed in a fence. If this is newer than the
+    /// caller's config version, the caller must authorize the request again.
     pub config: ConfigVersion,
     /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
     pub applied: u64,
     pub response: IndexResponse,
     /// The config version of the last split that this group knows of (see
-    /// [`SplitHistory`](crate::api::cluster::SplitHistory)). If the caller's version differs, then
-    /// either the caller does not know about a new group, or this group has not taken over its keys
-    /// yet.
+    /// [`SplitHistory`](crate::api::cluster::SplitHistory)). If the caller has an older version, it
+    /// does not know about a new group yet. If it has a newer one, this group has not applied the
+    /// split yet.
     pub grouping_version: ConfigVersion,
 }
 
@@ -65,7 +65,7 @@ pub enum IndexResponse {
     /// `None` until all rows have been counted.
     Usage(Option<Vec<BucketUsage>>),
     Repackable(RepackPage),
-    /// `None` while many rows have not been counted.
+    /// `None` while too many stripe rows remain uncounted.
     Shapes(Option<ShapeCounts>),
     /// In request order. Covers only the first keys if the others do not fit in the message.
     Objects(Vec<Option<ObjectView>>),
@@ -79,7 +79,8 @@ pub enum IndexResponse {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripePage<T> {
     pub items: Vec<T>,
-    /// The page is complete up to this stripe, and more may follow; `None` on the last page.
+    /// The page has all results up to this stripe id, and more pages may follow; `None` on the last
+    /// page.
     pub up_to: Option<StripeId>,
 }
 
@@ -107,8 +108,8 @@ pub enum StripeState {
         group: PlacementGroupId,
         overrides: Vec<Override>,
     },
-    /// The stripe's lease is newer than any that this group knows, or the stripe belongs to another
-    /// group. With intact metadata, this never happens for a stored shard.
+    /// The stripe was written under a lease that this group does not know yet, or the stripe
+    /// belongs to another group. With intact metadata, this never happens for a stored shard.
     Unknown,
 }
 
@@ -134,7 +135,7 @@ pub struct ObjectView {
     pub attributes: Attributes,
 }
 
-/// A run of object bytes in one stripe.
+/// A contiguous range of an object that is stored in one stripe.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Segment {
     /// Offset of the segment's first byte in the object.
@@ -150,8 +151,8 @@ pub struct ListRequest {
     pub prefix: String,
     /// Keys that contain the delimiter after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
-    /// Start after this key. If this key falls under a common prefix, that prefix is skipped too,
-    /// unless it sorts after the key.
+    /// Start after this key. If the key falls under a common prefix, that prefix is skipped too,
+    /// unless the prefix sorts after the key.
     pub after: Option<String>,
     /// Maximum number of keys and common prefixes together; capped at `LIST_KEYS_MAX`.
     pub limit: u32,
@@ -207,8 +208,8 @@ pub struct UploadView {
     pub upload: UploadId,
     /// Milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The checksum algorithm that the client chose, and whether it is full-object rather than
-    /// composite.
+    /// The checksum algorithm that the client chose, and the checksum type: true for full-object,
+    /// false for composite.
     pub checksum: Option<(ChecksumKind, bool)>,
     /// Headers for the object that the upload will create.
     pub headers: Headers,

@@ -54,14 +54,14 @@ pub enum AttributeChange {
     Grants(Option<String>),
 }
 
-/// Requests an S3 event notification for a change, and describes the S3 request that made the
+/// The S3 event notification to send for a change, with details of the request that made the
 /// change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EventNotification {
     /// For a deletion, the metadata group adjusts the kind, depending on whether it created a
     /// delete marker.
     pub kind: EventKind,
-    /// The requester's access key; empty for the cluster itself.
+    /// The requester's access key; empty if the cluster made the change itself.
     pub user: String,
     /// The client's address.
     pub address: String,
@@ -104,10 +104,10 @@ pub enum EventKind {
     AclPut,
 }
 
-/// An event that waits to be delivered.
+/// An event that has not been delivered yet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// Sequence number within the group.
+    /// Sequence number within the metadata group.
     pub number: u64,
     pub bucket: BucketId,
     pub key: ObjectKey,
@@ -122,7 +122,7 @@ pub struct Event {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventPage {
     pub events: Vec<Event>,
-    /// By target name.
+    /// The backlog of each event target, by target name.
     pub backlogs: BTreeMap<String, Backlog>,
 }
 
