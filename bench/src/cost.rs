@@ -1,5 +1,5 @@
-//! Measures the wall-clock time of an operation, and the CPU time of this process and the local
-//! servers.
+//! Measures an operation's wall-clock time, and the CPU time that this process and the local
+//! servers spend on it.
 
 use super::processes::{CpuSeconds, Processes, cpu_seconds};
 use anyhow::Result;

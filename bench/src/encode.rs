@@ -14,7 +14,7 @@ use tenfour_report::units::ByteSize;
 
 /// Each GPU measurement runs this many times longer than a CPU measurement, because the first
 /// kernel launches are slow.
-const GPU_TIME_FACTOR: u32 = 25;
+const GPU_DURATION_FACTOR: u32 = 25;
 
 /// Options of `tenfour bench encode`.
 #[derive(clap::Args, Clone, Debug)]
@@ -61,11 +61,11 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     );
     match Gpu::open(tenfour_erasure::best(), OffloadPolicy::Always, 1) {
         Err(error) => println!("{error}"),
-        Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TIME_FACTOR) {
+        Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_DURATION_FACTOR) {
             // Not fatal: the CPU results are still valid.
             Err(error) => println!("failed to measure {}: {error}", gpu.device_name()),
             Ok(gpu_rows) => {
-                print_gpu(gpu.device_name(), &gpu_rows);
+                print_gpu_results(gpu.device_name(), &gpu_rows);
                 machine_description += &format!(", {}", gpu.device_name());
                 rows.extend(gpu_rows.iter().map(gpu_row_json));
             }
@@ -81,7 +81,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     Ok(())
 }
 
-fn print_gpu(device_name: &str, rows: &[GpuRow]) {
+fn print_gpu_results(device_name: &str, rows: &[GpuRow]) {
     println!("{device_name}: throughput in GB/s of data");
     println!(
         "  {:<14}{:>10}  {:<12}{:>8}{:>9}{:>16}",
@@ -136,8 +136,8 @@ fn cpu_row_json(row: &Row) -> Value {
 mod tests {
     use super::*;
 
-    /// Checks that every encoder runs, produces correct output, and appears in the file under its
-    /// name. Speed is not checked.
+    /// Checks that every encoder runs, produces correct output, and has rows in the JSON file.
+    /// Speed is not checked.
     #[test]
     fn json_has_a_row_for_every_encoder() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! `tenfour bench floors`: what the operations that requests consist of cost on this machine,
-//! without any of the store's code around them.
+//! `tenfour bench floors`: measures the basic operations of a request (round trips, disk I/O,
+//! copies and hashes) in isolation. Their costs are lower bounds (floors) for the cost of a request
+//! on this machine.
 
 use anyhow::{Context, Result};
 use rustix::event::{EventfdFlags, eventfd};
@@ -18,11 +19,12 @@ use tenfour_erasure::{Md5, crc64};
 
 const MIB: usize = 1 << 20;
 const BLOCK_BYTES: usize = 4096;
-/// Size of the test file and of the memory that is copied, which exceeds the CPU's caches.
-const SET_MIB: usize = 256;
-/// Concurrent transfers when measuring the disk's throughput, as for a stripe.
+/// Size of the test file, and of the memory that is copied. It is larger than the CPU's caches.
+const DATA_SET_MIB: usize = 256;
+/// Number of concurrent transfers when measuring the disk's throughput; about as many as a stripe
+/// has shards.
 const DISK_THREADS: usize = 16;
-const DURATION: Duration = Duration::from_millis(200);
+const MEASUREMENT_DURATION: Duration = Duration::from_millis(200);
 
 /// Options of `tenfour bench floors`.
 #[derive(clap::Args, Clone, Debug)]
@@ -44,12 +46,13 @@ struct Floor {
 }
 
 pub fn run(arguments: &FloorsArguments) -> Result<()> {
-    let mut floors = round_trips()?;
+    let mut floors = measure_round_trips()?;
     let dir = &arguments.dir;
     floors.extend(
-        disk(dir).with_context(|| format!("failed to measure direct I/O in {}", dir.display()))?,
+        measure_disk(dir)
+            .with_context(|| format!("failed to measure direct I/O in {}", dir.display()))?,
     );
-    floors.extend(memory()?);
+    floors.extend(measure_memory()?);
     let format_row = |floor: &Floor| {
         vec![
             floor.name.to_owned(),
@@ -75,23 +78,24 @@ fn measure(name: &'static str, work: impl FnOnce() -> io::Result<usize>) -> io::
         let time = clock_gettime(ClockId::ProcessCPUTime);
         time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
     };
-    let (started, cpu_before) = (Instant::now(), cpu_us());
+    let (start_time, initial_cpu_us) = (Instant::now(), cpu_us());
     let count = work()? as f64;
     Ok(Floor {
         name,
-        elapsed_us: started.elapsed().as_secs_f64() * 1e6 / count,
-        cpu_us: (cpu_us() - cpu_before) / count,
+        elapsed_us: start_time.elapsed().as_secs_f64() * 1e6 / count,
+        cpu_us: (cpu_us() - initial_cpu_us) / count,
     })
 }
 
-/// Times `operation`, which gets the number of the repetition.
-fn repeat(
+/// Calls `operation` repeatedly for `MEASUREMENT_DURATION`, passing it the iteration number.
+/// Returns the mean cost per call.
+fn measure_repeatedly(
     name: &'static str,
     mut operation: impl FnMut(usize) -> io::Result<()>,
 ) -> io::Result<Floor> {
     measure(name, || {
-        let (started, mut count) = (Instant::now(), 0);
-        while count == 0 || started.elapsed() < DURATION {
+        let (start_time, mut count) = (Instant::now(), 0);
+        while count == 0 || start_time.elapsed() < MEASUREMENT_DURATION {
             operation(count)?;
             count += 1;
         }
@@ -99,23 +103,23 @@ fn repeat(
     })
 }
 
-fn round_trips() -> io::Result<Vec<Floor>> {
+fn measure_round_trips() -> io::Result<Vec<Floor>> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let client = TcpStream::connect(listener.local_addr()?)?;
     let (server, _) = listener.accept()?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let new_event = || eventfd(0, EventfdFlags::CLOEXEC).map(File::from);
-    let (request, response) = (new_event()?, new_event()?);
+    let new_eventfd = || eventfd(0, EventfdFlags::CLOEXEC).map(File::from);
+    let (request, response) = (new_eventfd()?, new_eventfd()?);
     Ok(vec![
-        ping_pong("TCP round trip", (&client, &client), (&server, &server), 8)?,
-        ping_pong(
+        measure_ping_pong("TCP round trip", (&client, &client), (&server, &server), 8)?,
+        measure_ping_pong(
             "eventfd round trip",
             (&response, &request),
             (&request, &response),
             8,
         )?,
-        ping_pong(
+        measure_ping_pong(
             "1 MiB over TCP",
             (&client, &client),
             (&server, &server),
@@ -124,29 +128,30 @@ fn round_trips() -> io::Result<Vec<Floor>> {
     ])
 }
 
-/// Times requests of `bytes` to another thread, which responds with eight bytes.
-fn ping_pong<S: Read + Write + Send>(
+/// Times round trips to another thread. Each request has `request_bytes` bytes, and each response
+/// has eight.
+fn measure_ping_pong<S: Read + Write + Send>(
     name: &'static str,
     (mut client_input, mut client_output): (S, S),
     (mut server_input, mut server_output): (S, S),
-    bytes: usize,
+    request_bytes: usize,
 ) -> io::Result<Floor> {
     const PING: u8 = 1;
     const STOP: u8 = 2;
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            let mut request = vec![0; bytes];
+            let mut request = vec![0; request_bytes];
             while server_input.read_exact(&mut request).is_ok()
                 && request[0] == PING
                 && server_output.write_all(&[PING; 8]).is_ok()
             {}
         });
-        let request = vec![PING; bytes];
-        let floor = repeat(name, |_| {
+        let request = vec![PING; request_bytes];
+        let floor = measure_repeatedly(name, |_| {
             client_output.write_all(&request)?;
             client_input.read_exact(&mut [0; 8])
         });
-        client_output.write_all(&vec![STOP; bytes])?;
+        client_output.write_all(&vec![STOP; request_bytes])?;
         floor
     })
 }
@@ -159,27 +164,29 @@ fn with_aligned_buffer<T>(transfer: impl FnOnce(&mut [u8]) -> T) -> T {
 }
 
 /// Transfers the whole file once, 1 MiB at a time on each of several threads.
-fn in_parallel(transfer: impl Fn(&mut [u8], u64) -> io::Result<()> + Sync) -> io::Result<usize> {
-    let run_thread = |first: usize| {
-        let mut offsets = (first..SET_MIB)
+fn transfer_file_in_parallel(
+    transfer: impl Fn(&mut [u8], u64) -> io::Result<()> + Sync,
+) -> io::Result<usize> {
+    let run_thread = |first_chunk_index: usize| {
+        let mut offsets = (first_chunk_index..DATA_SET_MIB)
             .step_by(DISK_THREADS)
             .map(|index| (index * MIB) as u64);
         with_aligned_buffer(|buffer| offsets.try_for_each(|offset| transfer(buffer, offset)))
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..DISK_THREADS)
-            .map(|first| scope.spawn(move || run_thread(first)))
+            .map(|first_chunk_index| scope.spawn(move || run_thread(first_chunk_index)))
             .collect();
         for thread in threads {
             thread
                 .join()
-                .map_err(|_| io::Error::other("a thread panicked"))??;
+                .map_err(|_| io::Error::other("a disk I/O thread of the benchmark panicked"))??;
         }
-        Ok(SET_MIB)
+        Ok(DATA_SET_MIB)
     })
 }
 
-fn disk(dir: &Path) -> io::Result<Vec<Floor>> {
+fn measure_disk(dir: &Path) -> io::Result<Vec<Floor>> {
     let temporary_file = tempfile::NamedTempFile::new_in(dir)?;
     let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(
@@ -187,47 +194,48 @@ fn disk(dir: &Path) -> io::Result<Vec<Floor>> {
         flags,
         Mode::empty(),
     )?);
-    file.set_len((SET_MIB * MIB) as u64)?;
-    let write = |buffer: &mut [u8], offset| {
+    file.set_len((DATA_SET_MIB * MIB) as u64)?;
+    let write_and_flush = |buffer: &mut [u8], offset| {
         file.write_all_at(buffer, offset)
             .and_then(|()| file.sync_data())
     };
-    let scattered_offset = |count: usize| (count * 7919 * BLOCK_BYTES % (SET_MIB * MIB)) as u64;
+    let scattered_offset =
+        |count: usize| (count * 7919 * BLOCK_BYTES % (DATA_SET_MIB * MIB)) as u64;
     with_aligned_buffer(|buffer| {
         let block = &mut buffer[..BLOCK_BYTES];
         Ok(vec![
             measure("1 MiB written and flushed, 16 at once", || {
-                in_parallel(write)
+                transfer_file_in_parallel(write_and_flush)
             })?,
             measure("1 MiB read directly, 16 at once", || {
-                in_parallel(|buffer, offset| file.read_exact_at(buffer, offset))
+                transfer_file_in_parallel(|buffer, offset| file.read_exact_at(buffer, offset))
             })?,
-            repeat("4 KiB read directly", |count| {
+            measure_repeatedly("4 KiB read directly", |count| {
                 file.read_exact_at(block, scattered_offset(count))
             })?,
-            repeat("4 KiB written and flushed", |count| {
-                write(block, scattered_offset(count))
+            measure_repeatedly("4 KiB written and flushed", |count| {
+                write_and_flush(block, scattered_offset(count))
             })?,
         ])
     })
 }
 
-fn memory() -> io::Result<Vec<Floor>> {
-    let (data, mut copy) = (vec![0x5a_u8; SET_MIB * MIB], vec![1; MIB]);
-    let for_chunks = |name, operation: &mut dyn FnMut(&[u8])| {
-        repeat(name, |count| {
-            operation(black_box(&data[count % SET_MIB * MIB..][..MIB]));
+fn measure_memory() -> io::Result<Vec<Floor>> {
+    let (data, mut copy_destination) = (vec![0x5a_u8; DATA_SET_MIB * MIB], vec![1; MIB]);
+    let measure_on_chunks = |name, operation: &mut dyn FnMut(&[u8])| {
+        measure_repeatedly(name, |count| {
+            operation(black_box(&data[count % DATA_SET_MIB * MIB..][..MIB]));
             Ok(())
         })
     };
     Ok(vec![
-        for_chunks("1 MiB copied", &mut |chunk| {
-            black_box(&mut copy).copy_from_slice(chunk);
+        measure_on_chunks("1 MiB copied", &mut |chunk| {
+            black_box(&mut copy_destination).copy_from_slice(chunk);
         })?,
-        for_chunks("CRC-64 of 1 MiB", &mut |chunk| {
+        measure_on_chunks("CRC-64 of 1 MiB", &mut |chunk| {
             black_box(crc64(chunk));
         })?,
-        for_chunks("MD5 of 1 MiB", &mut |chunk| {
+        measure_on_chunks("MD5 of 1 MiB", &mut |chunk| {
             let mut md5 = Md5::new();
             md5.update(chunk);
             black_box(md5.finish());

@@ -63,8 +63,7 @@ pub struct GatewayArguments {
 }
 
 impl GatewayArguments {
-    /// Whether the command line names an RDMA transport or endpoint, as opposed to one being
-    /// discovered from the cluster.
+    /// Whether the user asked for RDMA explicitly, with `--fabric` or `--at`.
     pub(super) fn requests_rdma(&self) -> bool {
         !self.fabric.is_empty() || !self.at.is_empty()
     }
@@ -74,7 +73,7 @@ impl GatewayArguments {
 #[derive(Clone)]
 pub(super) struct BenchGateway {
     pub(super) http_endpoint: String,
-    /// Endpoints for S3 over RDMA; empty if it is not served.
+    /// Endpoints for S3 over RDMA; empty if the gateway does not serve RDMA.
     pub(super) rdma_endpoints: Vec<Endpoint>,
     pub(super) region: String,
     pub(super) credentials: Credentials,
@@ -229,7 +228,8 @@ impl BenchGateway {
         &self.bucket
     }
 
-    /// Returns the summed counters of a local cluster's gateways; empty for any other endpoint.
+    /// Returns the counters of a local cluster, summed over its gateways. Returns no counters if
+    /// the gateway is not part of a local cluster.
     pub(super) async fn counters(&self) -> Result<Counters> {
         match &self.dir {
             Some(dir) => Ok(counters::read_totals(&counter_sockets(dir)?)

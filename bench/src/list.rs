@@ -43,7 +43,7 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
         .await?;
         stored_key_count = key_count.max(stored_key_count);
         rows.push(
-            measure(
+            measure_listings(
                 &client,
                 stored_key_count,
                 prefix_count.min(stored_key_count),
@@ -60,7 +60,7 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
 
 pub(super) const PREFIX: &str = "list/";
 
-fn key(number: u64, prefix_count: u64) -> String {
+fn object_key(number: u64, prefix_count: u64) -> String {
     format!("{PREFIX}{:03}/{number:09}", number % prefix_count)
 }
 
@@ -79,7 +79,10 @@ pub(super) async fn store(
         workers.spawn(async move {
             for number in (start + worker_index..end).step_by(concurrency as usize) {
                 client
-                    .put(&key(number, prefix_count), tenfour_client::Body::empty())
+                    .put(
+                        &object_key(number, prefix_count),
+                        tenfour_client::Body::empty(),
+                    )
                     .await?;
                 progress_bar.inc(1);
             }
@@ -93,13 +96,17 @@ pub(super) async fn store(
     Ok(())
 }
 
-async fn measure(client: &S3, stored_key_count: u64, prefix_count: u64) -> Result<Vec<String>> {
-    let mut delimiter_times = Vec::new();
+async fn measure_listings(
+    client: &S3,
+    stored_key_count: u64,
+    prefix_count: u64,
+) -> Result<Vec<String>> {
+    let mut delimiter_listing_times = Vec::new();
     let mut page_times = Vec::new();
     for _ in 0..LISTING_REPEATS {
         let start_time = Instant::now();
         let listing = client.list(PREFIX, Some("/"), None).await?;
-        delimiter_times.push(start_time.elapsed());
+        delimiter_listing_times.push(start_time.elapsed());
         if listing.prefixes.len() as u64 != prefix_count || !listing.objects.is_empty() {
             bail!(
                 "the listing returned {} common prefixes and {} keys; expected {prefix_count} \
@@ -121,7 +128,7 @@ async fn measure(client: &S3, stored_key_count: u64, prefix_count: u64) -> Resul
     }
     Ok(vec![
         stored_key_count.to_string(),
-        format_median_ms(&mut delimiter_times),
+        format_median_ms(&mut delimiter_listing_times),
         format_median_ms(&mut page_times),
     ])
 }

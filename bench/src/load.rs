@@ -1,8 +1,8 @@
 //! Closed-loop load generator: each worker sends one request after another until the time is up.
 //!
 //! An object's content is derived from its number, and every byte read is verified. The generator
-//! itself does little work, because contents are slices of one block. It does share the machine
-//! with the servers, so the measured rates are lower bounds.
+//! itself does little work, because all contents are slices of one precomputed block. It still
+//! shares the machine with the servers, so the measured rates are lower bounds.
 
 use super::cost::Cost;
 use super::processes::{CpuSeconds, Processes};
@@ -16,8 +16,9 @@ use tenfour_client::{Pattern, S3};
 use tenfour_report::units::ByteSize;
 
 /// Maximum number of keys in one measurement. Further PUTs overwrite earlier objects.
-const KEYS_MAX: u64 = 4096;
-/// GETs step through the keys by this prime, so that each pass reads every object once.
+const KEY_COUNT_MAX: u64 = 4096;
+/// Stride with which GETs visit the keys. Because it is prime, each pass reads every object exactly
+/// once, in scattered order.
 const SHUFFLE_PRIME: u64 = 2_654_435_761;
 /// Maximum total size of the objects of one measurement.
 const STORED_BYTES_MAX: u64 = 4 << 30;
@@ -41,11 +42,11 @@ impl Operation {
     }
 }
 
-/// When a load ends.
+/// How long a load runs.
 #[derive(Clone, Copy)]
 pub(super) enum Length {
     Time(Duration),
-    /// After one request for each object of the set.
+    /// One request for each object of the set.
     OnePass,
 }
 
@@ -98,8 +99,8 @@ pub(super) struct ObjectSet {
     key_count: u64,
     /// Number of objects per operation, if the operations are batches.
     batch_size: Option<usize>,
-    /// Number of PUTs sent, which selects the next key. GETs have their own counter, so that
-    /// interleaved GETs do not make PUTs skip keys.
+    /// Number of PUTs sent so far. It determines the next PUT's key. GETs have their own counter,
+    /// so that interleaved GETs do not make PUTs skip keys.
     put_count: Arc<AtomicU64>,
     get_count: Arc<AtomicU64>,
     /// Number of objects stored so far.
@@ -108,7 +109,7 @@ pub(super) struct ObjectSet {
 
 impl ObjectSet {
     pub(super) fn new(prefix: String, size: ByteSize) -> Self {
-        let key_count = (STORED_BYTES_MAX / size.0.max(1)).clamp(1, KEYS_MAX);
+        let key_count = (STORED_BYTES_MAX / size.0.max(1)).clamp(1, KEY_COUNT_MAX);
         Self {
             prefix,
             size: size.0,
@@ -252,12 +253,12 @@ pub(super) async fn run<W: LoadClient>(
     let run_workers = async {
         let mut measurement = Measurement::empty()?;
         let mut idle_clients = Vec::with_capacity(clients.len());
-        let (started, request_count) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+        let (start_time, request_count) = (Instant::now(), Arc::new(AtomicU64::new(0)));
         let mut workers = tokio::task::JoinSet::new();
         for client in clients {
             let (request_count, key_count) = (request_count.clone(), objects.key_count);
             let should_continue = move || match length {
-                Length::Time(duration) => started.elapsed() < duration,
+                Length::Time(duration) => start_time.elapsed() < duration,
                 Length::OnePass => request_count.fetch_add(1, Ordering::Relaxed) < key_count,
             };
             workers.spawn(run_worker(
@@ -268,9 +269,9 @@ pub(super) async fn run<W: LoadClient>(
             ));
         }
         while let Some(result) = workers.join_next().await {
-            let (client, stats) = result??;
+            let (client, worker_measurement) = result??;
             idle_clients.push(client);
-            measurement.merge(stats)?;
+            measurement.merge(worker_measurement)?;
         }
         anyhow::Ok((measurement, idle_clients))
     };
@@ -287,17 +288,19 @@ async fn run_worker<W: LoadClient>(
     objects: ObjectSet,
     should_continue: impl Fn() -> bool,
 ) -> Result<(W, Measurement)> {
-    let mut stats = Measurement::empty()?;
-    while stats.failures < FAILURES_MAX && should_continue() {
+    let mut worker_measurement = Measurement::empty()?;
+    while worker_measurement.failures < FAILURES_MAX && should_continue() {
         match objects.timed_request(&mut client, operation).await {
-            Ok(elapsed) => stats.latency_ns.record(elapsed.as_nanos() as u64)?,
+            Ok(elapsed) => worker_measurement
+                .latency_ns
+                .record(elapsed.as_nanos() as u64)?,
             Err(error) => {
-                stats.failures += 1;
-                stats
+                worker_measurement.failures += 1;
+                worker_measurement
                     .first_failure
                     .get_or_insert_with(|| format!("{} {error:#}", operation.name()));
             }
         }
     }
-    Ok((client, stats))
+    Ok((client, worker_measurement))
 }

@@ -1,9 +1,10 @@
-//! `tenfour bench lone`: compares shortened and full stripes for small objects that are stored one
-//! at a time.
+//! `tenfour bench lone`: compares shortened stripes (fewer than 10 data shards) with full 10+4
+//! stripes, for small objects that are stored one at a time.
 //!
-//! It starts two temporary clusters of 14 nodes from this binary. One is held at feature level 3,
-//! and so writes only full stripes. Short rounds alternate between them, so that both see the same
-//! machine. CPU time is that of all server processes of a cluster during its own rounds.
+//! The benchmark starts two temporary clusters of 14 nodes from this binary. One is held at feature
+//! level 3, and so writes only full stripes. The clusters take turns running short rounds, so that
+//! background load affects both equally. A cluster's CPU time is the total of its server processes
+//! during its own rounds.
 
 use super::cost::Cost;
 use super::processes::Processes;
@@ -25,7 +26,7 @@ use tenfour_types::{Level, Scaled};
 use tokio::time::sleep;
 
 /// Time allowed for every node to report its disk usage.
-const REPORT_DELAY: Duration = Duration::from_millis(1500);
+const USAGE_REPORT_DELAY: Duration = Duration::from_millis(1500);
 
 /// Options of `tenfour bench lone`.
 #[derive(clap::Args, Clone, Debug)]
@@ -52,14 +53,14 @@ pub struct LoneArguments {
     dir: Option<PathBuf>,
 }
 
-/// One of the two clusters.
-struct Contender<'a> {
+/// One of the two clusters that are compared, with its S3 client.
+struct BenchCluster<'a> {
     cluster: &'a LocalCluster,
     client: S3,
     processes: Processes,
 }
 
-/// Sums over the rounds of one size on one cluster.
+/// Times summed over all rounds, for one object size on one cluster.
 #[derive(Default)]
 struct Totals {
     put_seconds: f64,
@@ -74,15 +75,15 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
         "--sizes must not include 0"
     );
     let dir = temporary::directory(arguments.dir.as_deref())?;
-    let start = async |name: &str, level: Level| {
+    let start_cluster = async |name: &str, level: Level| {
         // The level is written into the configuration files of the new cluster.
         level.set_process_max();
         let options = temporary::cluster_options(&arguments.fabric, "md5")?;
         LocalCluster::start(&dir.path().join(name), options, false).await
     };
     eprintln!("starting two clusters in {} …", dir.path().display());
-    let full_cluster = start("full", Level(SHORTENED_STRIPES.0 - 1)).await?;
-    let result = match start("short", Level::NEWEST).await {
+    let full_cluster = start_cluster("full", Level(SHORTENED_STRIPES.0 - 1)).await?;
+    let result = match start_cluster("short", Level::NEWEST).await {
         Ok(short_cluster) => {
             let result = compare(&arguments, [&full_cluster, &short_cluster]).await;
             short_cluster.stop().await;
@@ -94,37 +95,46 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
     result
 }
 
-async fn compare(arguments: &LoneArguments, [full, short]: [&LocalCluster; 2]) -> Result<()> {
-    let contenders = [Contender::new(full).await?, Contender::new(short).await?];
-    let (mut rows, count) = (Vec::new(), (arguments.rounds * arguments.objects) as f64);
-    for (position, size) in arguments.sizes.iter().enumerate() {
+async fn compare(
+    arguments: &LoneArguments,
+    [full_cluster, short_cluster]: [&LocalCluster; 2],
+) -> Result<()> {
+    let bench_clusters = [
+        BenchCluster::new(full_cluster).await?,
+        BenchCluster::new(short_cluster).await?,
+    ];
+    let (mut rows, object_count) = (Vec::new(), (arguments.rounds * arguments.objects) as f64);
+    for (size_index, size) in arguments.sizes.iter().enumerate() {
         let mut totals = [Totals::default(), Totals::default()];
-        let used_before = used_bytes(&contenders).await?;
+        let used_bytes_before = used_bytes(&bench_clusters).await?;
         for round in 0..arguments.rounds {
-            for (contender, totals) in contenders.iter().zip(&mut totals) {
+            for (bench_cluster, totals) in bench_clusters.iter().zip(&mut totals) {
                 let objects = (0..arguments.objects).map(|number| {
                     (
-                        format!("{position}/{round}/{number}"),
+                        format!("{size_index}/{round}/{number}"),
                         Pattern::new(number, size.0),
                     )
                 });
-                contender
+                bench_cluster
                     .run_round(&objects.collect::<Vec<_>>(), totals)
                     .await?;
             }
         }
-        let used_after = used_bytes(&contenders).await?;
+        let used_bytes_after = used_bytes(&bench_clusters).await?;
         let full_cpu_seconds = totals[0].put_cpu_seconds;
-        for (side, (contender, totals)) in contenders.iter().zip(&totals).enumerate() {
-            let disk_bytes = used_after[side].saturating_sub(used_before[side]);
+        for (cluster_index, (bench_cluster, totals)) in
+            bench_clusters.iter().zip(&totals).enumerate()
+        {
+            let disk_bytes =
+                used_bytes_after[cluster_index].saturating_sub(used_bytes_before[cluster_index]);
             rows.push(vec![
                 size.to_string(),
-                contender.shapes(size.0).await?,
-                format!("{:.2}", totals.put_seconds * 1e3 / count),
-                format!("{:.0}", totals.put_cpu_seconds * 1e6 / count),
+                bench_cluster.stripe_shapes(size.0).await?,
+                format!("{:.2}", totals.put_seconds * 1e3 / object_count),
+                format!("{:.0}", totals.put_cpu_seconds * 1e6 / object_count),
                 format!("{:.2}", totals.put_cpu_seconds / full_cpu_seconds),
-                format!("{:.0}", totals.get_cpu_seconds * 1e6 / count),
-                format!("{:.1}", disk_bytes as f64 / 1024.0 / count),
+                format!("{:.0}", totals.get_cpu_seconds * 1e6 / object_count),
+                format!("{:.1}", disk_bytes as f64 / 1024.0 / object_count),
             ]);
         }
     }
@@ -143,27 +153,27 @@ async fn compare(arguments: &LoneArguments, [full, short]: [&LocalCluster; 2]) -
     Ok(())
 }
 
-async fn used_bytes(contenders: &[Contender<'_>]) -> Result<Vec<u64>> {
-    sleep(REPORT_DELAY.scaled()).await;
+async fn used_bytes(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec<u64>> {
+    sleep(USAGE_REPORT_DELAY.scaled()).await;
     let mut used_bytes = Vec::new();
-    for contender in contenders {
-        let status = cluster_status(contender.cluster.metadata()).await?;
+    for bench_cluster in bench_clusters {
+        let status = cluster_status(bench_cluster.cluster.metadata()).await?;
         used_bytes.push(SpaceUsage::for_cluster(&status).used_bytes);
     }
     Ok(used_bytes)
 }
 
-impl<'a> Contender<'a> {
+impl<'a> BenchCluster<'a> {
     async fn new(cluster: &'a LocalCluster) -> Result<Self> {
-        let (keys, endpoints) = (cluster.credentials(), cluster.endpoints());
+        let (credentials, endpoints) = (cluster.credentials(), cluster.endpoints());
         let endpoint = endpoints.first().context("the cluster has no gateway")?;
         let region = &cluster.layout.plan.region;
         let client = S3::new(
             endpoint,
             region,
             "bench",
-            &keys.access_key,
-            &keys.secret_key,
+            &credentials.access_key,
+            &credentials.secret_key,
         )?;
         client.create_bucket().await?;
         let processes = Processes::from_cluster(&cluster.layout.root)?;
@@ -174,7 +184,7 @@ impl<'a> Contender<'a> {
         })
     }
 
-    /// Stores the objects one by one, and then reads and compares them.
+    /// Stores the objects one by one, then reads them back and verifies their contents.
     async fn run_round(&self, objects: &[(String, Pattern)], totals: &mut Totals) -> Result<()> {
         let puts = async {
             for (key, body) in objects {
@@ -196,11 +206,11 @@ impl<'a> Contender<'a> {
         Ok(())
     }
 
-    /// Returns the shapes that the stripes of this size really have.
-    async fn shapes(&self, size: u64) -> Result<String> {
+    /// Returns the distinct shapes, such as `10+4`, of the stored stripes that hold `size` bytes.
+    async fn stripe_shapes(&self, size: u64) -> Result<String> {
         let rows = all_stripes(self.cluster.metadata()).await?;
         let rows = rows.iter().filter(|row| u64::from(row.data_bytes) == size);
-        let shapes: BTreeSet<String> = rows.map(|row| row.shape().to_string()).collect();
-        Ok(Vec::from_iter(shapes).join(", "))
+        let stripe_shapes: BTreeSet<String> = rows.map(|row| row.shape().to_string()).collect();
+        Ok(Vec::from_iter(stripe_shapes).join(", "))
     }
 }

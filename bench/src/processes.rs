@@ -31,8 +31,8 @@ impl Processes {
         ))
     }
 
-    /// Finds the processes of the cluster in `dir`: those started with a configuration file under
-    /// it.
+    /// Finds the processes of the cluster in `dir`, by looking for a `--config` file under `dir` on
+    /// their command lines.
     pub fn from_cluster(dir: &Path) -> Result<Self> {
         let dir = dir
             .canonicalize()
@@ -90,7 +90,8 @@ impl Processes {
         Ok(totals)
     }
 
-    /// Returns the context switches so far, of the threads that are still running.
+    /// Returns the number of context switches so far, by role. Threads that have exited are not
+    /// counted.
     pub fn context_switches_by_role(&self) -> BTreeMap<String, u64> {
         let mut totals = BTreeMap::new();
         for (role, pid) in &self.0 {
@@ -99,7 +100,7 @@ impl Processes {
         totals
     }
 
-    /// Returns the highest peak resident memory of any process of each role, in MiB.
+    /// Returns each role's peak resident memory in MiB, as the maximum over that role's processes.
     pub fn peak_rss_mib(&self) -> BTreeMap<String, u64> {
         let mut peaks = BTreeMap::new();
         for (role, pid) in &self.0 {
@@ -136,7 +137,7 @@ pub(super) fn context_switches(pid: u32) -> u64 {
         .flatten();
     let statuses =
         threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
-    let switches_in = |status: String| -> u64 {
+    let parse_switch_count = |status: String| -> u64 {
         let counts = status
             .lines()
             .filter_map(|line| line.split_once("ctxt_switches:"));
@@ -144,7 +145,7 @@ pub(super) fn context_switches(pid: u32) -> u64 {
             .filter_map(|(_, count)| count.trim().parse::<u64>().ok())
             .sum()
     };
-    statuses.map(switches_in).sum()
+    statuses.map(parse_switch_count).sum()
 }
 
 /// Returns the peak resident memory of a process.

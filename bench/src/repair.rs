@@ -95,7 +95,7 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
     let cluster = LocalCluster::start(dir.path(), options, true).await?;
     let measurement = measure(&arguments, &cluster).await;
     cluster.stop().await;
-    report(&arguments, &measurement?)
+    print_and_save_results(&arguments, &measurement?)
 }
 
 async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measurement> {
@@ -142,8 +142,8 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .get(&FAILED_NODE.0)
         .copied()
         .context("the node that lost its disk has not reported any repair progress")?;
-    // Include the reads of the helper nodes, which reconstruct shards for the node that lost its
-    // disk.
+    // Include the reads of the other nodes (helpers), which reconstruct shards for the node that
+    // lost its disk.
     repair_progress.bytes_read += helper_bytes_read(cluster)
         .await?
         .saturating_sub(initial_helper_bytes);
@@ -189,10 +189,10 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
 }
 
 /// Waits until the cluster map is newer than `old_epoch`, and every shard is on its assigned disk.
-/// Returns for how long the cluster was seen to be missing shards.
+/// Returns the time since a newer map first showed missing shards, or zero if none was seen.
 async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
-    let mut degraded_start_time = None;
+    let mut degraded_since = None;
     loop {
         // Polling must be cheap, because its CPU time is included in the measurement. `refresh_map`
         // transfers the map only when it has changed.
@@ -203,10 +203,10 @@ async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Durat
             && !is_degraded
             && count_misplaced_shards(cluster.metadata(), &disk_ids).await? == 0
         {
-            return Ok(degraded_start_time.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
+            return Ok(degraded_since.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
         }
         if map.epoch.0 > old_epoch {
-            degraded_start_time.get_or_insert_with(Instant::now);
+            degraded_since.get_or_insert_with(Instant::now);
         }
         if Instant::now() > deadline {
             bail!(
@@ -255,7 +255,7 @@ async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     Ok(())
 }
 
-fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> {
+fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> {
     let Measurement {
         time_to_full_redundancy,
         repair_time,

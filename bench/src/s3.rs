@@ -125,19 +125,21 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 let clients = vec![client.clone(); concurrency];
                 let (mut measurement, clients) =
                     run_load(operation, &objects, clients, length, &processes).await?;
-                for (role, after) in read_context_switches(&processes) {
+                for (role, switches_after) in read_context_switches(&processes) {
                     let switches = context_switches.entry(role).or_default();
-                    *switches = after.saturating_sub(*switches);
+                    *switches = switches_after.saturating_sub(*switches);
                 }
                 let counters_after = read_counters(&arguments).await?;
                 let stages = counters::stage_usage(&counters_before, &counters_after);
                 let mut counters = Counters::new();
                 counters::add_delta(&mut counters, &counters_before, &counters_after);
                 if is_cold {
-                    let (warm_up, _) =
+                    let (warm_up_measurement, _) =
                         run_load(operation, &objects, clients, length, &processes).await?;
-                    measurement.failures += warm_up.failures;
-                    measurement.first_failure = measurement.first_failure.or(warm_up.first_failure);
+                    measurement.failures += warm_up_measurement.failures;
+                    measurement.first_failure = measurement
+                        .first_failure
+                        .or(warm_up_measurement.first_failure);
                 }
                 eprintln!(
                     "{} {size} ×{concurrency}: {} requests in {:.1} s",
@@ -158,7 +160,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             }
         }
     }
-    print(&rounds, &processes);
+    print_results(&rounds, &processes);
     if let Some(path) = &arguments.json {
         let rows: Vec<Value> = rounds.iter().map(to_json).collect();
         let document = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib() });
@@ -181,7 +183,8 @@ fn read_context_switches(processes: &Processes) -> BTreeMap<String, u64> {
     switches
 }
 
-/// Drops the clean pages of all files under `dir`, which needs no privileges.
+/// Evicts all files under `dir` from the page cache. Unlike `drop_caches`, this needs no
+/// privileges.
 fn evict_from_page_cache(dir: &Path) -> std::io::Result<()> {
     rustix::fs::syncfs(std::fs::File::open(dir)?)?;
     let mut dirs = vec![dir.to_owned()];
@@ -189,8 +192,8 @@ fn evict_from_page_cache(dir: &Path) -> std::io::Result<()> {
         // The server may remove files meanwhile.
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             match entry.file_type() {
-                Ok(kind) if kind.is_dir() => dirs.push(entry.path()),
-                Ok(kind) if kind.is_file() => {
+                Ok(file_type) if file_type.is_dir() => dirs.push(entry.path()),
+                Ok(file_type) if file_type.is_file() => {
                     if let Ok(file) = std::fs::File::open(entry.path()) {
                         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
                     }
@@ -222,26 +225,26 @@ impl Round {
         let suffix = if self.is_cold { " cold" } else { "" };
         format!("{}{suffix}", self.operation.name())
     }
-    /// Sums the counters whose names end in one of `suffixes`.
-    fn count(&self, suffixes: &[&str]) -> u64 {
-        let matching = self
+    /// Sums the gateway counters whose names end in one of `suffixes`.
+    fn sum_counters(&self, suffixes: &[&str]) -> u64 {
+        let matching_counters = self
             .counters
             .iter()
             .filter(|(name, _)| suffixes.iter().any(|suffix| name.ends_with(suffix)));
-        matching.map(|(_, count)| count).sum()
+        matching_counters.map(|(_, count)| count).sum()
     }
     fn per_operation(&self, total: u64) -> f64 {
         total as f64 / self.measurement.operations().max(1) as f64
     }
-    fn node_requests(&self) -> f64 {
-        self.per_operation(self.count(&["_fetched_shards", "_stored_shards"]))
+    fn node_requests_per_operation(&self) -> f64 {
+        self.per_operation(self.sum_counters(&["_fetched_shards", "_stored_shards"]))
     }
-    fn metadata_requests(&self) -> f64 {
-        let requests = self.count(&["lookup_times", "commit_times"]);
-        self.per_operation(requests.saturating_sub(self.count(&["shared_lookups"])))
+    fn metadata_requests_per_operation(&self) -> f64 {
+        let requests = self.sum_counters(&["lookup_times", "commit_times"]);
+        self.per_operation(requests.saturating_sub(self.sum_counters(&["shared_lookups"])))
     }
     fn cached_percent(&self) -> f64 {
-        self.count(&["cache_hit_bytes"]) as f64 * 100.0 / self.bytes().max(1.0)
+        self.sum_counters(&["cache_hit_bytes"]) as f64 * 100.0 / self.bytes().max(1.0)
     }
     fn bytes(&self) -> f64 {
         self.measurement.operations() as f64 * self.size.0 as f64
@@ -251,7 +254,7 @@ impl Round {
     }
 }
 
-fn print(rounds: &[Round], processes: &Processes) {
+fn print_results(rounds: &[Round], processes: &Processes) {
     let has_processes = !processes.is_empty();
     let mut header = vec![
         "operation",
@@ -328,8 +331,8 @@ fn print(rounds: &[Round], processes: &Processes) {
 }
 
 /// Prints the cost of the gateways' stages, one row per run.
-fn print_stages(results: &[Round]) {
-    let stage_names: Vec<&str> = results
+fn print_stages(rounds: &[Round]) {
+    let stage_names: Vec<&str> = rounds
         .iter()
         .flat_map(|round| round.stages.iter().map(|stage| stage.name))
         .collect();
@@ -359,8 +362,8 @@ fn print_stages(results: &[Round]) {
         ];
         row.extend(columns.iter().map(format_cell));
         row.extend([
-            format!("{:.1}", round.node_requests()),
-            format!("{:.2}", round.metadata_requests()),
+            format!("{:.1}", round.node_requests_per_operation()),
+            format!("{:.2}", round.metadata_requests_per_operation()),
             format!("{:.0}", round.cached_percent()),
         ]);
         row
@@ -370,7 +373,7 @@ fn print_stages(results: &[Round]) {
         .chain(columns.iter().copied())
         .chain(["to nodes", "to metadata", "cached %"])
         .collect();
-    table::print(&header, &results.iter().map(format_row).collect::<Vec<_>>());
+    table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  to nodes, to metadata: requests per operation. cached: bytes served from the gateway's cache, without reading from a node; use \
          `tenfour up --cache 0` to measure the nodes."
@@ -403,10 +406,10 @@ fn to_json(round: &Round) -> Value {
         "client_cpu_seconds": round.measurement.client_cpu_seconds,
         "context_switches_by_role": round.context_switches,
         "cold": round.is_cold,
-        "node_requests_per_operation": round.node_requests(),
-        "metadata_requests_per_operation": round.metadata_requests(),
+        "node_requests_per_operation": round.node_requests_per_operation(),
+        "metadata_requests_per_operation": round.metadata_requests_per_operation(),
         "cached_percent": round.cached_percent(),
-        "cache_hits": round.count(&["cache_hits"]),
+        "cache_hits": round.sum_counters(&["cache_hits"]),
         "stages": round.stages.iter().map(|stage| json!({
             "name": stage.name, "times": stage.count, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,
         })).collect::<Vec<_>>(),

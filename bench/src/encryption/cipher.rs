@@ -1,5 +1,5 @@
-//! Single-core AES-256-GCM throughput, measured on the encrypted chunks (packages) of a stripe and
-//! with `openssl speed`.
+//! Measures single-core AES-256-GCM throughput in two ways: with the gateway's code, which encrypts
+//! a stripe in chunks called packages, and with `openssl speed`.
 
 use anyhow::{Context, Result};
 use std::hint::black_box;
@@ -10,7 +10,7 @@ use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
 
 /// Plaintext bytes in a full stripe.
-const STRIPE_BYTES: usize = plaintext_bytes(STRIPE_DATA_BYTES_MAX);
+const STRIPE_PLAINTEXT_BYTES: usize = plaintext_bytes(STRIPE_DATA_BYTES_MAX);
 const STRIPE_ID: StripeId = StripeId {
     meta_group: MetaGroupId(1),
     lease: LeaseId(1),
@@ -44,7 +44,7 @@ fn measure_rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (start_time, mut total_bytes) = (Instant::now(), 0);
     while start_time.elapsed() < RUN_DURATION {
         process_stripe()?;
-        total_bytes += STRIPE_BYTES;
+        total_bytes += STRIPE_PLAINTEXT_BYTES;
     }
     Ok(total_bytes as f64 / start_time.elapsed().as_secs_f64())
 }
@@ -55,9 +55,9 @@ fn measure_encrypt() -> Result<f64> {
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
     measure_rate(|| {
         let mut sealer = key.sealer(STRIPE_ID, 0);
-        let mut slots = stripe.chunks_mut(PACKAGE_BYTES).peekable();
-        while let Some(slot) = slots.next() {
-            sealer.seal_into(&plaintext, slots.peek().is_none(), slot);
+        let mut package_buffers = stripe.chunks_mut(PACKAGE_BYTES).peekable();
+        while let Some(package_buffer) = package_buffers.next() {
+            sealer.seal_into(&plaintext, package_buffers.peek().is_none(), package_buffer);
         }
         black_box(&stripe);
         Ok(())
@@ -67,17 +67,19 @@ fn measure_encrypt() -> Result<f64> {
 /// Decrypts a stripe that has been read into memory, as a GET does.
 fn measure_decrypt() -> Result<f64> {
     let key = DataKey::random();
-    let stripe = key.sealer(STRIPE_ID, 0).seal_all(&vec![7; STRIPE_BYTES]);
+    let stripe = key
+        .sealer(STRIPE_ID, 0)
+        .seal_all(&vec![7; STRIPE_PLAINTEXT_BYTES]);
     let extent = Extent {
         stripe: STRIPE_ID,
         offset: 0,
-        bytes: STRIPE_BYTES as u32,
+        bytes: STRIPE_PLAINTEXT_BYTES as u32,
     };
     let mut plaintext = vec![0; PACKAGE_PLAINTEXT_BYTES];
     measure_rate(|| {
-        let opener = key.extent_decryptor(&extent);
+        let decryptor = key.extent_decryptor(&extent);
         for (package_number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
-            opener
+            decryptor
                 .open(package_number, package, &mut plaintext)
                 .context("failed to decrypt a package that was just encrypted")?;
             black_box(&plaintext);

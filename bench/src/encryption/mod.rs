@@ -2,8 +2,8 @@
 //! compares it with `openssl speed` for the same number of bytes.
 //!
 //! The benchmark uses two buckets that differ only in their default encryption. Each round measures
-//! both buckets and OpenSSL in turn, so that background load affects all three alike. Results are
-//! medians over the rounds; differences and ratios are computed within a round.
+//! both buckets and OpenSSL in turn, so that background load affects all three alike. Differences
+//! and ratios are computed within each round, and the report shows their medians.
 
 mod cipher;
 mod report;
@@ -80,7 +80,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
              gateway's process id with --pids"
         );
     }
-    ensure_unencrypted(&plain_gateway.ensure_bucket_client().await?).await?;
+    check_bucket_is_unencrypted(&plain_gateway.ensure_bucket_client().await?).await?;
     let encrypted_gateway =
         plain_gateway.with_bucket(format!("{}-sse", plain_gateway.bucket_name()));
     enable_default_encryption(&encrypted_gateway.ensure_bucket_client().await?).await?;
@@ -135,7 +135,7 @@ async fn enable_default_encryption(bucket_client: &S3) -> Result<()> {
     })
 }
 
-async fn ensure_unencrypted(plain_bucket_client: &S3) -> Result<()> {
+async fn check_bucket_is_unencrypted(plain_bucket_client: &S3) -> Result<()> {
     let response = plain_bucket_client
         .ask(
             "PUT",
@@ -147,8 +147,8 @@ async fn ensure_unencrypted(plain_bucket_client: &S3) -> Result<()> {
         .await?;
     if response.header(SSE_HEADER).is_some() {
         bail!(
-            "bucket {} is encrypted by its default encryption or by the gateway's `encrypt` option, but an \
-             unencrypted bucket is needed as the baseline",
+            "the benchmark needs an unencrypted bucket as its baseline, but new objects in bucket {} \
+             are encrypted, by the bucket's default encryption or the gateway's `encrypt` option",
             plain_bucket_client.bucket()
         );
     }
@@ -189,10 +189,10 @@ async fn run_alternating(
             encrypted_load.run(operation, processes).await?,
         ]);
     }
-    let encrypted_result = encrypted_load.run(operation, processes).await?;
+    let encrypted_measurement = encrypted_load.run(operation, processes).await?;
     Ok([
         plain_load.run(operation, processes).await?,
-        encrypted_result,
+        encrypted_measurement,
     ])
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
 
-/// Medians over the rounds. Values that depend on OpenSSL are `None` if it is not installed.
+/// Medians over the rounds. If OpenSSL is not installed, the values that depend on it are `None`.
 #[derive(Serialize)]
 pub(super) struct Report {
     object_bytes: u64,
@@ -118,7 +118,7 @@ impl ReportRow {
             row.rounds
                 .iter()
                 .map(|[plain_measurement, encrypted_measurement]| {
-                    cpu_ms(encrypted_measurement) - cpu_ms(plain_measurement)
+                    gateway_cpu_ms(encrypted_measurement) - gateway_cpu_ms(plain_measurement)
                 })
         };
         let openssl_ms = || Some(openssl_rates?.iter().map(|rate| object_bytes / rate * 1e3));
@@ -127,13 +127,18 @@ impl ReportRow {
             transport: row.transport.clone(),
             plain_mb_per_s: median_of(0, &mb_per_s),
             encrypted_mb_per_s: median_of(1, &mb_per_s),
-            plain_ms: median_of(0, &cpu_ms),
-            encrypted_ms: median_of(1, &cpu_ms),
+            plain_ms: median_of(0, &gateway_cpu_ms),
+            encrypted_ms: median_of(1, &gateway_cpu_ms),
             added_ms: median(added_ms()),
             added_ms_quartiles: [0.25, 0.75].map(|fraction| quantile(added_ms(), fraction)),
             openssl_ms: openssl_ms().map(median),
-            added_by_openssl: openssl_ms()
-                .map(|ms| median(added_ms().zip(ms).map(|(added_ms, ms)| added_ms / ms))),
+            added_by_openssl: openssl_ms().map(|openssl_times| {
+                median(
+                    added_ms()
+                        .zip(openssl_times)
+                        .map(|(added_ms, openssl_ms)| added_ms / openssl_ms),
+                )
+            }),
         }
     }
 
@@ -156,9 +161,9 @@ impl ReportRow {
     }
 }
 
-/// Returns the gateway's CPU time per operation. Nodes and metadata replicas do the same work for
-/// both buckets, and would only add noise.
-fn cpu_ms(measurement: &Measurement) -> f64 {
+/// Returns the gateway's CPU time per operation. Nodes and metadata replicas are left out: they do
+/// the same work for both buckets, and would only add noise.
+fn gateway_cpu_ms(measurement: &Measurement) -> f64 {
     let seconds = measurement
         .server_cpu_by_role
         .get(GATEWAY_ROLE)
@@ -171,11 +176,11 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     quantile(values, 0.5)
 }
 
-/// Returns the quantile `q` (0 to 1), interpolating linearly between the two nearest values.
-fn quantile(values: impl Iterator<Item = f64>, q: f64) -> f64 {
+/// Returns the quantile `probability` (0 to 1), interpolating linearly between the two nearest values.
+fn quantile(values: impl Iterator<Item = f64>, probability: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
-    let rank = values.len().saturating_sub(1) as f64 * q;
+    let rank = values.len().saturating_sub(1) as f64 * probability;
     let [lower_value, upper_value] =
         [rank.floor(), rank.ceil()].map(|index| values.get(index as usize).copied().unwrap_or(0.0));
     lower_value + (upper_value - lower_value) * rank.fract()

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Untimed operations before each measurement.
 const WARM_UP_OPERATIONS: usize = 200;
-/// Operations between clock reads when measuring throughput.
+/// Number of operations to post between two reads of the clock, when measuring throughput.
 const OPERATIONS_PER_CLOCK_CHECK: usize = 32;
 
 /// The result of measuring one operation at one size: one row of the results table.
@@ -67,7 +67,7 @@ pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
         }
     }
     bench.connection.close().await;
-    timeout(PEER_TIMEOUT.scaled(), bench.child.wait())
+    timeout(PEER_TIMEOUT.scaled(), bench.peer_process.wait())
         .await
         .context("timed out waiting for the peer process to exit")??;
     Ok(measurements)
@@ -77,7 +77,7 @@ struct Bench {
     config: RunConfig,
     domain: Domain,
     connection: Connection,
-    child: Child,
+    peer_process: Child,
     source: Frozen,
     /// The peer's writable and readable regions.
     peer_regions: (Remote, Remote),
@@ -96,8 +96,8 @@ impl Bench {
             AffinityGuard::pin()?
         };
         let key_bytes: [u8; 32] = rand::random();
-        let is_legacy = config.encryption == Encryption::Legacy;
-        tenfour_rdma::handshake::use_legacy_records(is_legacy);
+        let uses_legacy_records = config.encryption == Encryption::Legacy;
+        tenfour_rdma::handshake::use_legacy_records(uses_legacy_records);
         let encryption = match config.encryption {
             Encryption::None => WireEncryption::Never,
             Encryption::Tls | Encryption::Legacy => WireEncryption::Always,
@@ -112,7 +112,7 @@ impl Bench {
         let peer_process = spawn_peer(
             &listener.local_endpoint(),
             config.mode,
-            is_legacy,
+            uses_legacy_records,
             affinity_guard.as_ref(),
             &hex::encode(key_bytes),
         )?;
@@ -140,7 +140,7 @@ impl Bench {
             config,
             domain,
             connection,
-            child: peer_process,
+            peer_process,
             source: source_buffer,
             peer_regions: regions,
             _local_region: local_region,
@@ -201,12 +201,15 @@ impl Bench {
 
     /// Returns the combined CPU time of both processes.
     fn cpu_seconds(&self) -> Result<f64> {
-        let peer_pid = self.child.id().context("the peer process has exited")?;
+        let peer_pid = self
+            .peer_process
+            .id()
+            .context("the peer process has exited")?;
         Ok(cpu_seconds(std::process::id())? + cpu_seconds(peer_pid)?)
     }
 }
 
-/// Measures operations per second, with many in flight.
+/// Measures operations per second, with `queue_depth` operations in flight.
 async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f64> {
     let start_time = Instant::now();
     let mut operation_count = 0;
@@ -222,7 +225,7 @@ async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f
 fn spawn_peer(
     endpoint: &Endpoint,
     mode: PollMode,
-    is_legacy: bool,
+    uses_legacy_records: bool,
     affinity_guard: Option<&AffinityGuard>,
     key_hex: &str,
 ) -> Result<Child> {
@@ -239,7 +242,7 @@ fn spawn_peer(
             &spin_us,
         ])
         .args(cpu_argument)
-        .args(is_legacy.then_some("--legacy-records"))
+        .args(uses_legacy_records.then_some("--legacy-records"))
         .env(KEY_ENV_VAR, key_hex)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -1,11 +1,12 @@
 //! `tenfour bench fabric`: measures the fabric (the RDMA transport layer) alone, between two
 //! processes on this machine.
 //!
-//! The second process is this same binary ([`peer`]). Each operation is run one at a time to
-//! measure latency, and with many outstanding to measure throughput, at each size and over each
-//! transport (`tcp` in plaintext, with TLS and with the legacy records). Runs are event-driven, as in the servers, and
-//! also busy-polling where the transport supports it, with each end pinned to its own core. All
-//! latencies come from this process's clock; for ping-pongs they are half the round trip.
+//! The second process is this same binary ([`peer`]). Each kind of operation is measured at each
+//! size and over each transport. Latency is measured with one operation in flight, and throughput
+//! with many. `tcp` is measured in plaintext, with TLS, and with the legacy record encryption.
+//! Every transport runs event-driven, as in the servers. Those that support busy-polling also run
+//! that way, with each end pinned to its own core. All latencies come from this process's clock.
+//! For a ping-pong, the latency is half the round trip.
 
 mod cores;
 mod measure;
@@ -26,8 +27,7 @@ use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, Provider};
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Size of each end's registered memory pool, which holds the regions, READ buffers and granted
-/// buffers.
+/// Size of each end's registered memory pool, which holds all buffers of the benchmark.
 const POOL_BYTES: usize = 64 << 20;
 /// Maximum operation size, which is also the size of each registered region.
 const OPERATION_BYTES_MAX: u64 = 1 << 20;
@@ -93,7 +93,7 @@ impl PollMode {
 enum Encryption {
     None,
     Tls,
-    /// The records that peers of release be64bb09 use.
+    /// The record encryption that release be64bb09 uses in place of TLS.
     Legacy,
 }
 
@@ -123,7 +123,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     }
     let mut rows = Vec::new();
     for provider in providers {
-        for (encryption, mode) in run_variants(provider, arguments.spin) {
+        for (encryption, mode) in variants_to_measure(provider, arguments.spin) {
             let config = RunConfig {
                 provider,
                 encryption,
@@ -133,8 +133,8 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
                 address: arguments.address,
                 queue_depth: usize::from(arguments.depth),
             };
-            // Run in a spawned task, because the runtime wakes tasks with less latency than it
-            // wakes the `block_on` future.
+            // Run in a spawned task, because the runtime wakes a task faster than it wakes the
+            // future passed to `block_on`.
             let measurements = tokio::spawn(measure::run(config)).await?;
             let transport_name = transport_label(provider, encryption);
             rows.extend(measurements.with_context(|| {
@@ -146,7 +146,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
             eprintln!("{transport_name}, {}: done", mode.name());
         }
     }
-    print(&rows);
+    print_results(&rows);
     if let Some(path) = &arguments.json {
         let rows: Vec<_> = rows.iter().map(to_json).collect();
         std::fs::write(path, serde_json::to_vec_pretty(&json!({ "rows": rows }))?)
@@ -155,7 +155,8 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns the providers given by `--fabric`, which must be available, or else all available ones.
+/// Returns the providers that `--fabric` lists, and fails if one is unavailable. Without that
+/// option, returns all available providers.
 fn select_providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
     if !arguments.fabric.is_empty() {
         for provider in &arguments.fabric {
@@ -188,7 +189,7 @@ fn transport_label(provider: Provider, encryption: Encryption) -> String {
 }
 
 /// Returns the combinations of encryption and mode to measure for `provider`.
-fn run_variants(provider: Provider, spin_us: u64) -> Vec<(Encryption, PollMode)> {
+fn variants_to_measure(provider: Provider, spin_us: u64) -> Vec<(Encryption, PollMode)> {
     let encryptions: &[Encryption] = match provider {
         Provider::Tcp => &[Encryption::None, Encryption::Tls, Encryption::Legacy],
         Provider::Shm | Provider::Verbs => &[Encryption::None],
@@ -232,7 +233,7 @@ fn listen_endpoint(config: &RunConfig, dir: &std::path::Path) -> Endpoint {
     }
 }
 
-fn print(rows: &[Measurement]) {
+fn print_results(rows: &[Measurement]) {
     let format_row = |row: &Measurement| {
         vec![
             transport_label(row.provider, row.encryption),

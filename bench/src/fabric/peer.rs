@@ -1,5 +1,5 @@
-//! The peer process of `tenfour bench fabric`: echoes immediates and messages, and grants memory on
-//! request.
+//! The peer process of `tenfour bench fabric`: echoes messages and WRITEs with immediate data, and
+//! grants memory on request.
 //!
 //! ```text
 //! setup          address (8), bytes (4), key (8) of the sender's writable region; the peer adds its readable region
@@ -155,7 +155,8 @@ impl Peer {
     }
 }
 
-/// Leases a buffer for the largest operation, and touches it so that its pages are resident.
+/// Leases a buffer that is large enough for any operation, and writes to it so that its pages are
+/// resident.
 pub(super) async fn lease_region_buffer(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
     let mut buffer = domain.pool().lease(OPERATION_BYTES_MAX as usize).await?;
     buffer.fill(0x5a);

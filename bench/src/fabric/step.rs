@@ -72,7 +72,7 @@ pub(super) struct Driver {
     ping_message: Bytes,
     no_reply_message: Bytes,
     grant_request: Bytes,
-    buffers: Vec<Buffer>,
+    free_read_buffers: Vec<Buffer>,
     pending_writes_and_sends: VecDeque<Completion<()>>,
     pending_reads: VecDeque<Completion<Buffer>>,
 }
@@ -87,9 +87,9 @@ impl Driver {
         source: &Frozen,
         (write_region, read_region): (Remote, Remote),
     ) -> Result<Self> {
-        let mut buffers = Vec::new();
-        while kind == OperationKind::Read && buffers.len() < config.queue_depth {
-            buffers.push(domain.pool().lease(size.as_usize()).await?);
+        let mut free_read_buffers = Vec::new();
+        while kind == OperationKind::Read && free_read_buffers.len() < config.queue_depth {
+            free_read_buffers.push(domain.pool().lease(size.as_usize()).await?);
         }
         let build_message = |message_type: u8| {
             let mut message = vec![0; size.as_usize().clamp(1, MESSAGE_BYTES_MAX)];
@@ -115,7 +115,7 @@ impl Driver {
             grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
                 .concat()
                 .into(),
-            buffers,
+            free_read_buffers,
             pending_writes_and_sends: VecDeque::new(),
             pending_reads: VecDeque::new(),
         })
@@ -139,10 +139,10 @@ impl Driver {
             }
             OperationKind::Read => {
                 let buffer = self
-                    .buffers
+                    .free_read_buffers
                     .pop()
                     .context("no buffer is available for the READ")?;
-                self.buffers
+                self.free_read_buffers
                     .push(connection.read(buffer, self.read_region).await?);
             }
             OperationKind::Send => {
@@ -177,10 +177,10 @@ impl Driver {
         }
     }
 
-    /// Posts another operation, first waiting until fewer than `queue_depth` are outstanding.
+    /// Waits until fewer than `queue_depth` operations are outstanding, and then posts another.
     pub(super) async fn post(&mut self) -> Result<()> {
         if self.kind == OperationKind::Read {
-            let buffer = match self.buffers.pop() {
+            let buffer = match self.free_read_buffers.pop() {
                 Some(buffer) => buffer,
                 None => {
                     self.pending_reads
@@ -220,7 +220,7 @@ impl Driver {
             oldest_completion.await?;
         }
         while let Some(oldest_completion) = self.pending_reads.pop_front() {
-            self.buffers.push(oldest_completion.await?);
+            self.free_read_buffers.push(oldest_completion.await?);
         }
         Ok(())
     }

@@ -1,9 +1,9 @@
 //! `tenfour bench rdma`: compares GET and PUT over the native protocol with HTTP, on every
 //! transport that a gateway serves.
 //!
-//! All transports store and read the same objects, so each also reads what the others stored. The
-//! transports run in alternating time slices, so that background load affects them equally. Only
-//! the ratios within one run are meaningful.
+//! All transports store and read the same objects, so each transport also reads objects that the
+//! others stored. The transports run in alternating time slices, so that background load affects
+//! them equally. Only the ratios within one run are meaningful.
 //!
 //! Every transport does the same work: an object's data is in memory before a PUT is timed, and a
 //! GET ends when the data is in memory and fully verified. Servers and clients are event-driven;
@@ -132,7 +132,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
                 None => (objects, &[Operation::Put, Operation::Get][..]),
                 Some(set_size) => {
                     let objects = objects.limited_to(set_size);
-                    bench.prepare(&objects, concurrency).await?;
+                    bench.prepare_data_set(&objects, concurrency).await?;
                     (objects, &[Operation::Get][..])
                 }
             };
@@ -238,7 +238,7 @@ struct Bench<'a> {
 
 impl Bench<'_> {
     /// Stores the objects over HTTP, and reads each twice.
-    async fn prepare(&self, objects: &ObjectSet, concurrency: usize) -> Result<()> {
+    async fn prepare_data_set(&self, objects: &ObjectSet, concurrency: usize) -> Result<()> {
         let transport = self
             .transports
             .first()
@@ -318,8 +318,8 @@ impl Bench<'_> {
     }
 }
 
-/// Returns the order of the transports in a round. Each order is followed by its reverse, so that
-/// no transport always runs first or always has the same predecessor.
+/// Returns the order of the transports in a round. Every odd round reverses the order of the round
+/// before it, so that no transport always runs first or always has the same predecessor.
 fn round_order(round: usize, transport_count: usize) -> Vec<usize> {
     let order = (0..transport_count).map(|position| (round / 2 + position) % transport_count);
     if round.is_multiple_of(2) {

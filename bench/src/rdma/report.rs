@@ -184,14 +184,14 @@ fn print_breakdown(rows: &[Row]) {
             metadata_us,
             nodes_us,
             copy_us,
-            other_us: rest_us,
+            other_us,
         } = LatencyBreakdown::from_row(row)?;
         let times = [
             Some(mean_us),
             Some(metadata_us),
             Some(nodes_us),
             copy_us,
-            Some(rest_us),
+            Some(other_us),
         ];
         let extra_columns = [
             Some(row.client_cpu_us()),
@@ -236,13 +236,13 @@ fn print_breakdown(rows: &[Row]) {
          MD5, which starts when the stripe is sent and is awaited\n  once it is durable. rest is \
          not broken down further. CPU client and CPU gateway are not parts of it: the gateway's \
          CPU also covers metadata,\n  nodes and copy, and the client's also covers preparing a \
-         PUT's data, which is not timed.\n  cached: GETs served from the gateway's cache, without \
+         PUT's data, which is not timed.\n  cached: share of GET bytes served from the gateway's cache, without \
          reading from a node; use `tenfour up --cache 0` to measure the nodes."
     );
 }
 
 pub(super) fn to_json(rows: &[Row]) -> Value {
-    let row_json = |row: &Row| {
+    let row_to_json = |row: &Row| {
         let measurement = &row.measurement;
         let breakdown = LatencyBreakdown::from_row(row).map(|breakdown| {
             json!({
@@ -274,5 +274,5 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
             "counted": row.counters,
         })
     };
-    json!({ "rows": rows.iter().map(row_json).collect::<Vec<_>>() })
+    json!({ "rows": rows.iter().map(row_to_json).collect::<Vec<_>>() })
 }

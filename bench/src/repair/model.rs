@@ -16,8 +16,8 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, Level, NodeId};
 
-/// Number of stripes simulated per placement group. It is large enough to average out which ten
-/// source shards are chosen.
+/// Number of stripes simulated per placement group. This many are enough to even out the choice of
+/// the ten source shards.
 const SAMPLE_STRIPES: usize = 26;
 
 /// Cluster sizes and hardware for the model.
@@ -136,7 +136,7 @@ fn simulate_disk_loss(
         BTreeMap::<NodeId, f64>::new(),
     );
     let mut helper_nodes = BTreeSet::new();
-    let slot_share = 1.0 / moves.len().max(1) as f64;
+    let data_share_per_slot = 1.0 / moves.len().max(1) as f64;
     let surviving_disks = |group| {
         let slots = map
             .placement_group(group)
@@ -148,14 +148,14 @@ fn simulate_disk_loss(
             .collect::<Vec<_>>()
     };
     for slot_move in &moves {
-        *write_share_by_disk.entry(slot_move.to).or_default() += slot_share;
+        *write_share_by_disk.entry(slot_move.to).or_default() += data_share_per_slot;
         if let Some(destination_node) = map.node_of(slot_move.to) {
-            *inbound_share_by_node.entry(destination_node).or_default() += slot_share;
+            *inbound_share_by_node.entry(destination_node).or_default() += data_share_per_slot;
         }
         // Each node with a surviving shard reconstructs an equal share of the lost shards. Such a
         // node reads one of the ten input shards locally, and receives the other nine.
         let source_disks = surviving_disks(slot_move.group);
-        let helper_share = slot_share / source_disks.len().max(1) as f64;
+        let helper_share = data_share_per_slot / source_disks.len().max(1) as f64;
         for node in source_disks
             .iter()
             .filter_map(|source| map.node_of(*source))
@@ -171,9 +171,12 @@ fn simulate_disk_loss(
         // Repair prefers the fastest source disks, which are modelled here as the least loaded
         // ones.
         let read_load = |disk: &DiskId| read_share_by_disk.get(disk).copied().unwrap_or_default();
-        source_disks.sort_by(|a, b| read_load(a).total_cmp(&read_load(b)));
+        source_disks.sort_by(|left_disk, right_disk| {
+            read_load(left_disk).total_cmp(&read_load(right_disk))
+        });
         for source in source_disks.into_iter().take(DATA_SHARDS) {
-            *read_share_by_disk.entry(source).or_default() += slot_share / SAMPLE_STRIPES as f64;
+            *read_share_by_disk.entry(source).or_default() +=
+                data_share_per_slot / SAMPLE_STRIPES as f64;
         }
     }
     let max_load = |loads: Vec<f64>| loads.into_iter().fold(0.0, f64::max);

@@ -27,13 +27,13 @@ const NOISE_FLOOR_MS: f64 = 0.01;
 /// Number of timed repetitions of a command.
 const COMMAND_REPEATS: usize = 9;
 /// Number of timed failure detector passes.
-const DETECTOR_RUNS: usize = 21;
+const DETECTOR_REPEATS: usize = 21;
 /// Number of nodes that stop sending heartbeats. Every placement group tolerates this many
-/// failures, so the leader cannot stop its safety check early, and has to check all placement
-/// groups.
+/// failures. The leader's safety check therefore finds no reason to stop early, and visits all
+/// placement groups.
 const SILENT_NODE_COUNT: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// Simulated uptimes of the leader. At the first, all nodes have sent a heartbeat. At the second,
-/// the silent nodes are marked down, and at the third they are marked out.
+/// Simulated uptimes of the leader: when all nodes have sent a heartbeat, when the silent nodes are
+/// marked down, and when they are marked out.
 const UPTIME_ALL_REPORTED: Duration = Duration::from_secs(1);
 const UPTIME_MARKED_DOWN: Duration = Duration::from_secs(60);
 const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);
@@ -162,11 +162,11 @@ fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measu
     let total_heartbeat_bytes = (0..disk_count)
         .map(|node| send_heartbeat(group, node, UPTIME_ALL_REPORTED))
         .sum::<Result<u64>>()? as f64;
-    let detector_time = median_time(DETECTOR_RUNS, || {
+    let detector_time = median_time(DETECTOR_REPEATS, || {
         let (commands, elapsed) = group.run_failure_detector(UPTIME_ALL_REPORTED)?;
         ensure!(
             commands.is_empty(),
-            "the failure detector flagged nodes that sent heartbeats: {commands:?}"
+            "the failure detector tried to change the state of nodes that had sent heartbeats: {commands:?}"
         );
         Ok(elapsed)
     })?;
@@ -199,7 +199,7 @@ fn measure_disk_loss(
     previous_map: &ClusterMap,
     disk_count: u32,
 ) -> Result<Vec<Measurement>> {
-    let move_time = group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
+    let reassignment_time = group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
     let refresh_time = group.measure_view_refresh()?;
     let changes_reply = group.query(ClusterQuery::MapSince {
         known_epoch: previous_map.epoch,
@@ -232,7 +232,7 @@ fn measure_disk_loss(
         .map(|command| Ok(group.apply(&[command])?))
         .collect::<Result<Vec<_>>>()?;
     Ok(vec![
-        time_measurement("disk loss: reassigning its slots", move_time),
+        time_measurement("disk loss: reassigning its slots", reassignment_time),
         time_measurement("disk loss: updating a replica's view", refresh_time),
         Measurement::new(
             "disk loss: map changes sent to all nodes, MB",

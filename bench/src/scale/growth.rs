@@ -19,8 +19,8 @@ pub(super) enum GrowthLimit {
     Constant,
     /// For a count that may grow linearly.
     Counted,
-    /// For the time of an operation whose work is linear. The limit is a factor of 10, multiplied
-    /// by the factor of 3 that `Constant` allows for cache effects. Quadratic work would grow by a
+    /// For the time of an operation whose work is linear. The limit is a factor of 30: 10 for the
+    /// work, times the 3 that `Constant` allows for cache effects. Quadratic work would grow by a
     /// factor of 100.
     Proportional,
     /// For CPU time that may grow by at most 50% from the smallest size to the largest.
@@ -29,7 +29,7 @@ pub(super) enum GrowthLimit {
 
 impl GrowthLimit {
     /// Maximum allowed growth factor.
-    fn limit(self) -> f64 {
+    fn max_growth_factor(self) -> f64 {
         match self {
             Self::Fixed => 1.1,
             Self::Flat => 1.5,
@@ -69,9 +69,9 @@ impl Measurement {
         }
     }
 
-    /// Sets a noise floor: the growth check treats values below `floor` as equal to `floor`. Times
-    /// of a few microseconds reflect CPU cache locality in a small cluster, and not the amount of
-    /// work.
+    /// Sets a noise floor: the growth check treats values below `floor` as equal to `floor`. A time
+    /// of a few microseconds shows only that a small cluster fits in the CPU caches, not how much
+    /// work was done.
     pub(super) fn with_floor(self, floor: f64) -> Self {
         Self { floor, ..self }
     }
@@ -104,11 +104,12 @@ impl Row {
             return self
                 .values
                 .iter()
-                .all(|value| *value <= self.values[0] * self.growth_limit.limit());
+                .all(|value| *value <= self.values[0] * self.growth_limit.max_growth_factor());
         }
         self.values.windows(2).all(|pair| match pair {
             [smaller_size_value, larger_size_value] => {
-                *larger_size_value <= smaller_size_value.max(self.floor) * self.growth_limit.limit()
+                *larger_size_value
+                    <= smaller_size_value.max(self.floor) * self.growth_limit.max_growth_factor()
             }
             _ => true,
         })
@@ -130,11 +131,16 @@ impl ScalingTable {
         sizes: [u64; SIZE_COUNT],
         measurements: [Vec<Measurement>; SIZE_COUNT],
     ) -> Self {
-        let [first_size_metrics, larger_size_metrics @ ..] = measurements;
+        let [first_size_measurements, larger_size_measurements @ ..] = measurements;
         let to_row = |(index, measurement): (usize, Measurement)| {
-            let [second_value, third_value] = larger_size_metrics
-                .each_ref()
-                .map(|metrics| metrics.get(index).map_or(f64::NAN, |other| other.value));
+            let [second_value, third_value] =
+                larger_size_measurements
+                    .each_ref()
+                    .map(|size_measurements| {
+                        size_measurements
+                            .get(index)
+                            .map_or(f64::NAN, |other| other.value)
+                    });
             let values = [measurement.value, second_value, third_value];
             Row {
                 label: measurement.label,
@@ -146,7 +152,7 @@ impl ScalingTable {
         Self {
             dimension,
             sizes,
-            rows: first_size_metrics
+            rows: first_size_measurements
                 .into_iter()
                 .enumerate()
                 .map(to_row)
@@ -199,17 +205,17 @@ impl ScalingTable {
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let row_json = |row: &Row| {
+        let row_to_json = |row: &Row| {
             json!({
                 "what": row.label, "values": row.values, "exponent": row.exponent(),
                 "may_be": row.growth_limit.name(), "grows_more": !row.is_within_limit(),
             })
         };
-        json!({ "of": self.dimension, "sizes": self.sizes, "rows": self.rows.iter().map(row_json).collect::<Vec<_>>() })
+        json!({ "of": self.dimension, "sizes": self.sizes, "rows": self.rows.iter().map(row_to_json).collect::<Vec<_>>() })
     }
 }
 
-/// Formats with three significant digits, without rounding the integer part.
+/// Formats a value with three significant digits, or more if its integer part is longer.
 fn format_value(value: f64) -> String {
     let decimals = match value {
         value if value >= 99.95 => 0,
@@ -223,9 +229,9 @@ fn format_value(value: f64) -> String {
 /// Formats a number with thousands separators.
 pub(super) fn format_with_separators(number: u64) -> String {
     let digits = number.to_string();
-    let starts_group = |index: usize| index > 0 && (digits.len() - index).is_multiple_of(3);
+    let needs_comma_before = |index: usize| index > 0 && (digits.len() - index).is_multiple_of(3);
     let characters = digits.chars().enumerate().flat_map(|(index, digit)| {
-        starts_group(index)
+        needs_comma_before(index)
             .then_some(',')
             .into_iter()
             .chain([digit])

@@ -1,12 +1,12 @@
 //! `tenfour bench scale`: measures on one machine how costs grow with the size of a cluster.
 //!
-//! Everything is measured at three sizes, each ten times the previous one. A metadata group is
-//! scaled by its number of objects, the cluster configuration group (group 0) by its number of
-//! disks or of users and buckets, and the rebuild model by its number of nodes.
+//! Everything is measured at three sizes, each ten times the previous one. For a metadata group,
+//! the size is the number of objects. For the cluster configuration group (group 0), it is the
+//! number of disks, or of users and buckets. For the rebuild model, it is the number of nodes.
 //!
 //! Tables, state machines, placement and the failure detector are the production code, and use the
-//! disk as in a cluster. Objects and nodes are synthetic. If a measurement grows faster than
-//! allowed, it is flagged in the table and the command fails.
+//! disk as they would in a real cluster. Objects and nodes are synthetic. If a measurement grows
+//! faster than allowed, it is flagged in the table and the command fails.
 
 mod cluster;
 mod growth;
@@ -63,8 +63,8 @@ struct ScaleRun<'a> {
 }
 
 impl ScaleRun<'_> {
-    /// Fails if the run was interrupted. The error ends the run, which then removes its temporary
-    /// data.
+    /// Fails if the run was interrupted. The error ends the run, and the temporary data is then
+    /// removed.
     fn check_interrupted(&self) -> Result<()> {
         ensure!(
             !self.stop_flag.load(Ordering::Relaxed),
@@ -148,7 +148,7 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
     run.progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let user_counts = tenfold_sizes(arguments.users);
-    let user_metrics = measure_each_size(user_counts, |size| {
+    let user_measurements = measure_each_size(user_counts, |size| {
         run.progress_bar
             .set_message(format!("{} users", format_with_separators(size)));
         settings::measure(&run, &dir.path().join(format!("users-{size}")), size)
@@ -156,7 +156,7 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
     tables.push(ScalingTable::new(
         "users with two buckets each, CPU time",
         user_counts,
-        user_metrics,
+        user_measurements,
     ));
     run.progress_bar.finish_and_clear();
     dir.close()
@@ -173,17 +173,17 @@ fn measure_storage(
     run.progress_bar.set_message("objects");
     let (group_dir, mut stored_object_count) = (dir.join("index"), 0);
     let object_counts = tenfold_sizes(arguments.objects);
-    let object_metrics = measure_each_size(object_counts, |size| {
-        let metrics = objects::measure(run, &group_dir, stored_object_count, size)?;
+    let object_measurements = measure_each_size(object_counts, |size| {
+        let measurements = objects::measure(run, &group_dir, stored_object_count, size)?;
         stored_object_count = size;
-        Ok(metrics)
+        Ok(measurements)
     })?;
     std::fs::remove_dir_all(&group_dir)?;
 
     run.progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let disk_counts = tenfold_sizes(arguments.disks.into());
-    let cluster_metrics = measure_each_size(disk_counts, |size| {
+    let cluster_measurements = measure_each_size(disk_counts, |size| {
         run.progress_bar.set_message(format!(
             "a cluster of {} disks",
             format_with_separators(size)
@@ -192,7 +192,7 @@ fn measure_storage(
     })?;
 
     let default_model = model::ModelArguments::with_defaults()?;
-    let model_metrics = measure_each_size(MODEL_NODE_COUNTS, |size| {
+    let model_measurements = measure_each_size(MODEL_NODE_COUNTS, |size| {
         run.check_interrupted()?;
         run.progress_bar.set_message(format!(
             "modelling a disk rebuild with {} nodes",
@@ -206,12 +206,16 @@ fn measure_storage(
         )])
     })?;
     Ok(vec![
-        ScalingTable::new("objects in a metadata group", object_counts, object_metrics),
-        ScalingTable::new("disks, one per node", disk_counts, cluster_metrics),
+        ScalingTable::new(
+            "objects in a metadata group",
+            object_counts,
+            object_measurements,
+        ),
+        ScalingTable::new("disks, one per node", disk_counts, cluster_measurements),
         ScalingTable::new(
             "nodes with 12 disks, modelled",
             MODEL_NODE_COUNTS,
-            model_metrics,
+            model_measurements,
         ),
     ])
 }
@@ -250,8 +254,8 @@ mod tests {
             stop_flag: &stop_flag,
             progress_bar: ProgressBar::hidden(),
         };
-        let metrics = cluster::measure(&run, &dir.path().join("cluster"), 24).unwrap();
-        assert!(metrics.len() > 10, "{metrics:?}");
+        let measurements = cluster::measure(&run, &dir.path().join("cluster"), 24).unwrap();
+        assert!(measurements.len() > 10, "{measurements:?}");
         stop_flag.store(true, Ordering::Relaxed);
         let error = cluster::measure(&run, &dir.path().join("stopped"), 24).unwrap_err();
         assert!(error.to_string().contains("interrupted"));

@@ -26,10 +26,12 @@ pub(super) const PLACEMENT_GROUP_COUNT: u64 = 64;
 pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
 const LEASE: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
-/// Distance between consecutive keys on a ring of 2³² positions. The value is 2³² divided by the
-/// golden ratio, which keeps any number of keys distinct and evenly spread.
+/// Object keys are named after positions on a ring of size 2³². This is the distance between the
+/// positions of consecutive objects. The value is 2³² divided by the golden ratio, which keeps any
+/// number of keys distinct and evenly spread.
 const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
-/// Number of commands applied together. The group's cached replies are dropped after each batch.
+/// Number of commands applied together. After each batch, the group discards the replies that it
+/// stored for retries.
 const BATCH_SIZE: u64 = 4096;
 /// Disk space per object, including headroom for compaction.
 const DISK_BYTES_PER_OBJECT: u64 = 250;
@@ -107,7 +109,7 @@ pub(super) fn measure(
     }
     wait_for_compaction(run)?;
     drop(group);
-    let (stored_object_count, cpu_time) = (
+    let (stored_object_count, used_cpu_seconds) = (
         (end - start) as f64,
         cpu_seconds(pid)? - initial_cpu_seconds,
     );
@@ -120,7 +122,7 @@ pub(super) fn measure(
         Measurement::new(
             "PUT: CPU µs, including compaction",
             GrowthLimit::Constant,
-            cpu_time * 1e6 / stored_object_count,
+            used_cpu_seconds * 1e6 / stored_object_count,
         ),
         Measurement::new(
             "disk: bytes per object",
@@ -165,7 +167,8 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
 }
 
 /// Stores objects `start..end`. Then advances the lease's watermark, as a gateway does, so that the
-/// group drops its cached replies to those commands. Returns the time spent applying the commands.
+/// group discards its stored replies to those commands. Returns the time spent applying the
+/// commands.
 pub(super) fn store(group: &mut IndexGroup, start: u64, end: u64) -> Result<Duration> {
     let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
@@ -241,8 +244,8 @@ fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
 /// Returns deterministic, incompressible bytes to use as a fake digest.
 fn fake_digest(number: u64) -> [u8; 16] {
     let mix = |salt: u64| {
-        let x = (number ^ salt).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        (x ^ (x >> 29)).wrapping_mul(0x94d0_49bb_1331_11eb)
+        let product = (number ^ salt).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        (product ^ (product >> 29)).wrapping_mul(0x94d0_49bb_1331_11eb)
     };
     let [low, high] = [mix(0x9e37_79b9_7f4a_7c15), mix(0x2545_f491_4f6c_dd1d)];
     ((u128::from(high) << 64) | u128::from(low)).to_le_bytes()
@@ -280,7 +283,7 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Measures reads in a child process, so that caches start cold, and memory use matches that of a
+/// Measures reads in a child process, so that caches start cold and memory use matches that of a
 /// replica with `object_count` objects.
 fn measure_reads_in_child(
     run: &ScaleRun<'_>,
@@ -338,8 +341,8 @@ mod tests {
         let mut group = IndexGroup::open(dir.path()).unwrap();
         store(&mut group, 3_333, 10_000).unwrap();
         drop(group);
-        let metrics = reading::measure(dir.path(), 10_000).unwrap();
-        assert!(metrics.len() > 10, "{metrics:?}");
+        let measurements = reading::measure(dir.path(), 10_000).unwrap();
+        assert!(measurements.len() > 10, "{measurements:?}");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Measures the metadata group queries of clients, repair, lifecycle scans and backups.
+//! Measures the queries that a metadata group serves for clients, repair, lifecycle scans and
+//! backups.
 //!
 //! The queries are the same ones that gateways and nodes send. The benchmark also counts the rows
 //! that the state machine visits. That count distinguishes a seek from a scan, regardless of the
@@ -23,8 +24,8 @@ const OPEN_REPEATS: usize = 3;
 const LOOKUP_COUNT: u64 = 500;
 /// Number of pages read per kind of listing.
 const PAGES_PER_LISTING: u32 = 25;
-/// Expected number of keys after the start of the last page, with a margin so that the page is
-/// always full.
+/// Number of keys from the start of the last page to the end of the bucket. It includes a margin,
+/// so that the page is always full.
 const LAST_PAGE_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
 /// Rows read per stripe of a placement group: its index entry and the stripe row.
@@ -32,8 +33,8 @@ const ROWS_PER_STRIPE: u64 = 2;
 /// Extra rows read per page: the row that says whether the stripe index is complete, and the row
 /// that ends the scan.
 const EXTRA_ROWS_PER_PAGE: u64 = 4;
-/// Noise floor for the time per row: the minimum time to read a row from disk. The stripes of a
-/// small group may still be in memory, where a lookup is ten times faster.
+/// Noise floor for the time per row: the minimum time to read a row from disk. The floor is needed
+/// because the stripes of a small group may still be in memory, where a lookup is ten times faster.
 const ROW_READ_FLOOR_US: f64 = 20.0;
 
 /// Options of the reader process.
@@ -74,7 +75,7 @@ impl QueryTotals {
     }
 
     /// Returns the time, rows and bytes, each divided by `divisor`.
-    fn metrics(
+    fn to_measurements(
         &self,
         label: &str,
         divisor: f64,
@@ -101,7 +102,7 @@ impl QueryTotals {
 
     /// Returns the cost per query, which must stay constant.
     fn per_query_measurements(&self, label: &str) -> [Measurement; 3] {
-        self.metrics(
+        self.to_measurements(
             label,
             f64::from(self.queries),
             [GrowthLimit::Constant, GrowthLimit::Fixed],
@@ -188,8 +189,11 @@ fn measure_lookups(group: &IndexGroup, object_count: u64) -> Result<QueryTotals>
             key,
             range,
         })?;
-        let exists = matches!(&reply.response, IndexResponse::Object(Some(view)) if view.segments.len() == 1);
-        ensure!(exists, "a stored object was not found");
+        let is_found = matches!(&reply.response, IndexResponse::Object(Some(view)) if view.segments.len() == 1);
+        ensure!(
+            is_found,
+            "the metadata lookup did not find an object that the benchmark had stored"
+        );
         totals.add(&reply);
     }
     Ok(totals)
@@ -247,7 +251,7 @@ fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
         totals.add(&reply);
     }
     ensure!(version_count > 0, "the lifecycle scan listed no versions");
-    Ok(totals.metrics(
+    Ok(totals.to_measurements(
         "lifecycle scan, per version",
         version_count as f64,
         [GrowthLimit::Constant, GrowthLimit::Fixed],
@@ -291,14 +295,14 @@ fn measure_stripe_scan(group: &IndexGroup, object_count: u64) -> Result<[Measure
         totals.rows
     );
     let growth_limits = [GrowthLimit::Constant, GrowthLimit::Fixed];
-    let [time_metric, rows_metric, bytes_metric] = totals.metrics(
+    let [time_measurement, rows_measurement, bytes_measurement] = totals.to_measurements(
         "repair scan of a placement group, per stripe",
         stripe_count as f64,
         growth_limits,
     );
     Ok([
-        time_metric.with_floor(ROW_READ_FLOOR_US),
-        rows_metric,
-        bytes_metric,
+        time_measurement.with_floor(ROW_READ_FLOOR_US),
+        rows_measurement,
+        bytes_measurement,
     ])
 }

@@ -267,7 +267,7 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
     assert!(
         !failed_output.status.success()
             && String::from_utf8_lossy(&failed_output.stderr)
-                .contains("an unencrypted bucket is needed")
+                .contains("needs an unencrypted bucket")
     );
     cluster.stop();
 }

@@ -1,5 +1,5 @@
 //! Payload encryption for connections with direct memory access (`shm` and `verbs`). It is used
-//! only if the connection's users support it.
+//! only if the application enables it with `DomainConfig::encrypts_payloads`.
 //!
 //! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals
 //! (revokes) the grant. The granted memory has no space for the authentication tag, so a message
@@ -10,11 +10,12 @@
 //! 1 for a WRITE: key (8), address (8), bytes (4), tag (16)     then the message, or the immediate data (4)
 //! ```
 //!
-//! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs are
-//! numbered separately, each with its own [`RecordKeys`].
+//! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs use
+//! separate [`RecordKeys`], and therefore separate nonce sequences.
 //!
-//! Because data is encrypted and decrypted in place, the source of a WRITE must be exclusively
-//! owned, no byte may be written twice, and read grants are not supported.
+//! Data is encrypted and decrypted in place, which imposes three restrictions. The source of a
+//! WRITE must be exclusively owned. No byte of a grant may be written twice. Read grants are not
+//! supported.
 
 use super::keys::{RecordKeys, SharedSecret};
 use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
@@ -104,7 +105,7 @@ struct DirectionKeys {
     messages: RecordKeys,
     writes: RecordKeys,
     /// Set after an invalid message. All later messages are rejected.
-    is_broken: bool,
+    has_seen_invalid_message: bool,
 }
 
 /// The payload encryption state for both directions of a connection.
@@ -113,8 +114,8 @@ pub(crate) struct PayloadCipher {
     incoming: Mutex<DirectionKeys>,
 }
 
-/// Encrypts one chain of operations. Holds the lock on the outgoing keys, so that nonces are
-/// assigned in posting order.
+/// Encrypts operations that are posted together. Holds the lock on the outgoing keys, so that
+/// nonces are assigned in posting order.
 pub(crate) struct EncryptGuard<'a>(parking_lot::MutexGuard<'a, DirectionKeys>);
 
 impl PayloadCipher {
@@ -145,7 +146,7 @@ impl PayloadCipher {
             Mutex::new(DirectionKeys {
                 messages: message_keys,
                 writes: write_keys,
-                is_broken: false,
+                has_seen_invalid_message: false,
             })
         };
         Self {
@@ -165,11 +166,11 @@ impl PayloadCipher {
         message: &[u8],
     ) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
         let mut incoming = self.incoming.lock();
-        if incoming.is_broken {
+        if incoming.has_seen_invalid_message {
             return None;
         }
         let result = incoming.open(message);
-        incoming.is_broken = result.is_none();
+        incoming.has_seen_invalid_message = result.is_none();
         result
     }
 }
@@ -346,11 +347,11 @@ mod tests {
     }
 
     proptest! {
-        /// Arbitrary plain text from a peer that has the keys is either rejected or parsed
-        /// consistently with its kind byte.
+        /// A peer that has the keys can send any plain text. The receiver either rejects the
+        /// message, or parses it as its kind byte says.
         #[test]
         fn arbitrary_authenticated_message_is_rejected_or_harmless(mut payload in prop::collection::vec(any::<u8>(), 0..80), kind in 0u8..6) {
-            payload.iter_mut().take(1).for_each(|first| *first = kind);
+            payload.iter_mut().take(1).for_each(|kind_byte| *kind_byte = kind);
             let (sender, receiver) = cipher_pair();
             let plaintext = payload.clone();
             let mut outgoing = sender.outgoing.lock();

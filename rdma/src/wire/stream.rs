@@ -7,7 +7,8 @@ use super::tls::{self, Tls};
 use aws_lc_rs::error::Unspecified;
 use std::io;
 
-/// Both directions of an encrypted stream, and the channel binding that ties logins to it.
+/// The ciphers for both directions of an encrypted stream, and the channel binding that ties logins
+/// to this stream.
 pub(crate) struct Channel {
     pub(crate) sealer: Sealer,
     pub(crate) opener: Opener,
@@ -79,7 +80,7 @@ impl Opener {
     /// Passes the next authenticated plaintext to `consume`. Returns the number of bytes consumed,
     /// or 0 at the end of the stream.
     ///
-    /// `receive` reads ciphertext from the stream; any error from it is propagated. After
+    /// `receive` reads ciphertext from the stream; any error that it returns is passed on. After
     /// `WouldBlock` the call can be repeated. A modified record fails with `InvalidData`.
     pub fn read_with(
         &mut self,

@@ -2,9 +2,10 @@
 //!
 //! The initiator is the TLS client. The acceptor presents an ephemeral raw public key (RFC 7250),
 //! which does not prove its identity. Instead, each end authenticates itself with a *confirmation*,
-//! sent as its first application data. The confirmation is a MAC of TLS-exported keying material,
-//! keyed with the session key of the cluster-key handshake. A man in the middle has a different TLS
-//! session with each end, so it can neither forward the confirmations nor compute them.
+//! sent as its first application data. The confirmation is a MAC over keying material that is
+//! exported from the TLS session. The MAC key is the session key of the cluster-key handshake. A
+//! man in the middle has a different TLS session with each end, so it can neither forward the
+//! confirmations nor compute them.
 
 use super::keys::SharedSecret;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
@@ -33,9 +34,9 @@ use zeroize::Zeroizing;
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-tenfour-v1";
 const HEADER_BYTES: usize = 5;
 /// Maximum plain-text length of a record.
-const PLAINTEXT_BYTES: usize = 16 << 10;
+const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 /// Size of one read from the stream. rustls itself would read 4 KiB per system call.
-const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES + 22);
+const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES_MAX + 22);
 
 /// A TLS session whose peer has been authenticated by its confirmation.
 pub(crate) struct Tls {
@@ -96,12 +97,12 @@ impl Tls {
         send_pending_records(&mut connection, stream).await?;
         receive_record(&mut connection, stream).await?;
         let mut peer_confirmation = [0; 32];
-        let is_complete = connection
+        let has_full_confirmation = connection
             .reader()
             .read_exact(&mut peer_confirmation)
             .is_ok();
         // `Hash` compares in constant time.
-        let is_confirmed = is_complete
+        let is_confirmed = has_full_confirmation
             && compute_confirmation(!is_initiator)? == blake3::Hash::from_bytes(peer_confirmation);
         Ok(is_confirmed.then_some(Self { connection, secret }))
     }
@@ -116,7 +117,7 @@ impl Tls {
             Opener {
                 connection,
                 buffer,
-                received: 0..0,
+                unprocessed_range: 0..0,
             },
         )
     }
@@ -154,7 +155,7 @@ async fn receive_record(
     Ok(())
 }
 
-/// Passes as much of `records` to rustls as it accepts, and returns the number of bytes accepted.
+/// Passes `records` to rustls, and returns the number of bytes that rustls accepted.
 fn feed_records(connection: &mut Connection, mut records: &[u8]) -> io::Result<usize> {
     let accepted_len = connection.read_tls(&mut records)?;
     connection
@@ -182,7 +183,7 @@ impl Sealer {
         let mut slices = Vec::new();
         while consumed_bytes < limit {
             slices.clear();
-            let mut remaining_capacity = PLAINTEXT_BYTES;
+            let mut remaining_capacity = PLAINTEXT_BYTES_MAX;
             while remaining_capacity > 0 {
                 if part.is_empty() {
                     let Some(next_part) = parts.next() else { break };
@@ -192,15 +193,16 @@ impl Sealer {
                 slices.push(IoSlice::new(head));
                 (part, remaining_capacity) = (tail, remaining_capacity - head.len());
             }
-            if remaining_capacity == PLAINTEXT_BYTES {
+            if remaining_capacity == PLAINTEXT_BYTES_MAX {
                 break;
             }
             let mut connection = self.0.lock();
             // This write fails only after a fatal TLS error, which `Opener` has already reported.
-            // The data is then discarded, as on a broken socket, and the TLS alert is sent instead.
+            // The data is then discarded, as a broken socket would discard it. Only the TLS alert
+            // is sent.
             let _ = connection.writer().write_vectored(&slices);
             take_pending_records(&mut connection, out);
-            consumed_bytes += PLAINTEXT_BYTES - remaining_capacity;
+            consumed_bytes += PLAINTEXT_BYTES_MAX - remaining_capacity;
         }
         consumed_bytes
     }
@@ -210,7 +212,7 @@ pub(crate) struct Opener {
     connection: Arc<Mutex<Connection>>,
     buffer: Box<[u8]>,
     /// The part of `buffer` that rustls has not seen yet.
-    received: Range<usize>,
+    unprocessed_range: Range<usize>,
 }
 
 impl Opener {
@@ -231,25 +233,27 @@ impl Opener {
                         return Ok(consumed_len);
                     }
                     Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-                    Err(_) if self.received.is_empty() => break,
+                    Err(_) if self.unprocessed_range.is_empty() => break,
                     Err(_) => {
-                        self.received.start +=
-                            feed_records(&mut connection, &self.buffer[self.received.clone()])?;
+                        self.unprocessed_range.start += feed_records(
+                            &mut connection,
+                            &self.buffer[self.unprocessed_range.clone()],
+                        )?;
                     }
                 }
             }
             drop(connection);
-            self.received = 0..receive(&mut self.buffer)?;
+            self.unprocessed_range = 0..receive(&mut self.buffer)?;
             // Accept end of stream without a close_notify alert. The higher-level protocols frame
             // their messages, so they detect truncation themselves.
-            if self.received.is_empty() {
+            if self.unprocessed_range.is_empty() {
                 return Ok(0);
             }
         }
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     let cipher_suites = vec![TLS13_AES_256_GCM_SHA384];
     Arc::new(CryptoProvider {
         cipher_suites,
@@ -259,7 +263,7 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn client_connection() -> Result<Connection, rustls::Error> {
-    let provider = provider();
+    let provider = crypto_provider();
     let verifier = Arc::new(AnyRawKeyVerifier(
         provider.signature_verification_algorithms,
     ));
@@ -276,7 +280,7 @@ fn client_connection() -> Result<Connection, rustls::Error> {
 fn server_connection() -> Result<Connection, rustls::Error> {
     let key = generate_ephemeral_key()
         .ok_or_else(|| rustls::Error::General("failed to generate an ephemeral TLS key".into()))?;
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(
@@ -312,7 +316,8 @@ impl SecureRandom for KernelRandom {
     }
 }
 
-/// Accepts any key that signed the handshake. The peer is authenticated later, by its confirmation.
+/// Accepts any public key, provided that the handshake signature matches it. The peer is
+/// authenticated later, by its confirmation.
 #[derive(Debug)]
 struct AnyRawKeyVerifier(WebPkiSupportedAlgorithms);
 
@@ -389,7 +394,11 @@ mod tests {
     }
 
     /// Decrypts `records`, which arrive in reads of at most `max_read_bytes` bytes.
-    fn open(opener: &mut Opener, mut records: &[u8], max_read_bytes: usize) -> io::Result<Vec<u8>> {
+    fn decrypt_records(
+        opener: &mut Opener,
+        mut records: &[u8],
+        max_read_bytes: usize,
+    ) -> io::Result<Vec<u8>> {
         let mut all_plaintext = Vec::new();
         loop {
             let receive =
@@ -473,7 +482,7 @@ mod tests {
                 .0
                 .seal([&[round; 20_000][..]], usize::MAX, &mut records);
             assert_eq!(
-                open(&mut ends[1].1, &records, usize::MAX).unwrap(),
+                decrypt_records(&mut ends[1].1, &records, usize::MAX).unwrap(),
                 [round; 20_000]
             );
             ends.swap(0, 1);
@@ -488,13 +497,13 @@ mod tests {
         ] = connected_ends();
         let (mut request, mut response) = (Vec::new(), Vec::new());
         client_sealer.seal([&b"request"[..]], usize::MAX, &mut request);
-        assert!(open(&mut server_opener, &request.repeat(2), usize::MAX).is_err());
+        assert!(decrypt_records(&mut server_opener, &request.repeat(2), usize::MAX).is_err());
         assert_eq!(
             server_sealer.seal([&b"response"[..]], usize::MAX, &mut response),
             8
         );
         assert_eq!(
-            open(&mut client_opener, &response, usize::MAX)
+            decrypt_records(&mut client_opener, &response, usize::MAX)
                 .unwrap_err()
                 .kind(),
             io::ErrorKind::InvalidData
@@ -506,14 +515,14 @@ mod tests {
 
         #[test]
         fn any_split_of_writes_and_reads_round_trips(
-            lengths in prop::collection::vec(0usize..60_000, 1..6), limit in 1usize..100_000, chunk in 1usize..200_000,
+            lengths in prop::collection::vec(0usize..60_000, 1..6), limit in 1usize..100_000, max_read_bytes in 1usize..200_000,
         ) {
             let parts: Vec<Vec<u8>> = lengths.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
             let ([(mut sealer, _), (_, mut opener)], plaintext, mut records) = (connected_ends(), parts.concat(), Vec::new());
             let consumed = sealer.seal(parts.iter().map(Vec::as_slice), limit, &mut records);
-            prop_assert!(consumed >= limit.min(plaintext.len()) && consumed < limit + PLAINTEXT_BYTES);
+            prop_assert!(consumed >= limit.min(plaintext.len()) && consumed < limit + PLAINTEXT_BYTES_MAX);
             prop_assert_eq!(sealer.seal([&plaintext[consumed..]], usize::MAX, &mut records), plaintext.len() - consumed);
-            prop_assert_eq!(open(&mut opener, &records, chunk).unwrap(), plaintext);
+            prop_assert_eq!(decrypt_records(&mut opener, &records, max_read_bytes).unwrap(), plaintext);
         }
 
         #[test]
@@ -521,7 +530,7 @@ mod tests {
             let ([(mut sealer, _), (_, mut opener)], mut records) = (connected_ends(), Vec::new());
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut records);
             records[offset] ^= 1 << bit;
-            prop_assert_eq!(open(&mut opener, &records, usize::MAX).unwrap_err().kind(), io::ErrorKind::InvalidData);
+            prop_assert_eq!(decrypt_records(&mut opener, &records, usize::MAX).unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
     }
 }

@@ -11,7 +11,7 @@ use tenfour_rdma::{
 use tenfour_types::{TimeScale, WireEncryption};
 use tokio::time::timeout;
 
-/// Runs each case once per provider. Add new providers here.
+/// Defines a test for each combination of a test function and a provider. Add new providers here.
 macro_rules! on_every_provider {
     ($($case:ident),* $(,)?) => {
         mod shm {
@@ -25,7 +25,7 @@ macro_rules! on_every_provider {
         mod tcp_encrypted {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $case() {
-                crate::common::with_step_timeout(crate::common::encrypted(super::$case(super::Provider::Tcp))).await;
+                crate::common::with_step_timeout(crate::common::with_encryption(super::$case(super::Provider::Tcp))).await;
             })*
         }
         /// Run in a VM with an RDMA device:
@@ -41,45 +41,45 @@ macro_rules! on_every_provider {
 
 pub const POOL_BYTES: usize = 16 << 20;
 pub const LONG_TTL: Duration = Duration::from_secs(600);
-/// Timeout for any test step, before scaling by `slowness`.
+/// Timeout for any test step, before scaling by `slowdown_factor`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, 8 under emulation, or
 /// else 1. The first call also scales the fabric's timeouts by this factor.
-pub fn slowness() -> u32 {
-    static SLOWNESS: OnceLock<u32> = OnceLock::new();
-    *SLOWNESS.get_or_init(|| {
-        let slowness = match std::env::var("TENFOUR_TEST_SLOWNESS") {
+pub fn slowdown_factor() -> u32 {
+    static SLOWDOWN_FACTOR: OnceLock<u32> = OnceLock::new();
+    *SLOWDOWN_FACTOR.get_or_init(|| {
+        let slowdown_factor = match std::env::var("TENFOUR_TEST_SLOWNESS") {
             Ok(text) => text
                 .parse()
                 .expect("TENFOUR_TEST_SLOWNESS must be a number"),
             Err(_) if std::env::var_os("RXE_GUEST").is_some() => 8,
             Err(_) => 1,
         };
-        TimeScale::try_from(f64::from(slowness))
-            .expect("the slowness must be a valid time scale")
+        TimeScale::try_from(f64::from(slowdown_factor))
+            .expect("TENFOUR_TEST_SLOWNESS must be a valid time scale")
             .set_for_process();
-        slowness
+        slowdown_factor
     })
 }
 
-/// Multiplies a duration by `slowness`.
+/// Multiplies a duration by `slowdown_factor`.
 pub fn scaled(duration: Duration) -> Duration {
-    duration * slowness()
+    duration * slowdown_factor()
 }
 
-/// Reduces a repetition count on slow machines.
-pub fn rounds(count: u32) -> u32 {
-    (count / slowness()).clamp(2, count)
+/// Returns `count`, divided by the slowdown factor on slow machines.
+pub fn repetitions(count: u32) -> u32 {
+    (count / slowdown_factor()).clamp(2, count)
 }
 
 tokio::task_local! {
-    /// The encryption setting for domains that the current case opens.
+    /// The encryption setting for the domains that the current test opens.
     static ENCRYPTION: WireEncryption;
 }
 
-/// Runs a case with encrypted connections.
-pub async fn encrypted<F: Future>(case: F) -> F::Output {
+/// Runs a test with encrypted connections.
+pub async fn with_encryption<F: Future>(case: F) -> F::Output {
     ENCRYPTION.scope(WireEncryption::Always, case).await
 }
 
@@ -105,7 +105,7 @@ pub fn open(provider: Provider, key: &ClusterKey, name: &str, tunables: Tunables
     config.encryption = ENCRYPTION
         .try_with(|encryption| *encryption)
         .unwrap_or_default();
-    slowness();
+    slowdown_factor();
     Domain::open(config).unwrap()
 }
 
@@ -184,7 +184,7 @@ pub async fn with_step_timeout<F: Future>(future: F) -> F::Output {
 
 /// Polls until `condition` holds, and panics on timeout.
 pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..1500 * slowness() {
+    for _ in 0..1500 * slowdown_factor() {
         if condition() {
             return;
         }

@@ -4,7 +4,7 @@
 //! `conformance_rejections.rs`.
 
 use crate::common::{
-    self, Fabric, LONG_TTL, frozen_buffer, pattern, rounds, slowness, with_step_timeout,
+    self, Fabric, LONG_TTL, frozen_buffer, pattern, repetitions, slowdown_factor, with_step_timeout,
 };
 use bytes::Bytes;
 use tenfour_rdma::{
@@ -110,7 +110,7 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
 async fn immediate_arrives_after_written_data(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    for round in 0..rounds(200) {
+    for round in 0..repetitions(200) {
         let grant = new_write_grant(&server, &fabric.server, 6000).await;
         let data = pattern(u64::from(round), 6000);
         let completion = client
@@ -136,13 +136,13 @@ async fn immediate_arrives_after_written_data(provider: Provider) {
 async fn messages_arrive_whole_and_in_order(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let lengths: Vec<usize> = (0..rounds(300) as usize)
+    let lengths: Vec<usize> = (0..repetitions(300) as usize)
         .map(|i| (i * 7919) % 16_385)
         .chain([16_384, 0, 1])
         .collect();
     let send_all = async {
         for (i, length) in lengths.iter().enumerate() {
-            // Await only occasionally, to keep many sends in flight.
+            // Await only every 50th completion, to keep many sends in flight.
             let completion = client
                 .post_send(pattern(i as u64, *length).into())
                 .await
@@ -166,7 +166,7 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
 async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    for round in 0..u64::from(rounds(100)) {
+    for round in 0..u64::from(repetitions(100)) {
         let grant = new_write_grant(&server, &fabric.server, 100_000).await;
         let data = pattern(round, 100_000);
         let source = frozen_buffer(&fabric.client, &data);
@@ -254,7 +254,7 @@ async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let send_all = async {
         let mut last_completion = None;
-        for value in 0..rounds(5000) {
+        for value in 0..repetitions(5000) {
             last_completion = Some(
                 client
                     .post_write(source.clone(), grant.remote(), Some(value))
@@ -265,7 +265,7 @@ async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
         last_completion.unwrap().await.unwrap();
     };
     let receive_all = async {
-        for value in 0..rounds(5000) {
+        for value in 0..repetitions(5000) {
             assert_eq!(
                 server.recv().await,
                 Ok(Received::Immediate { value, bytes: 64 })
@@ -280,7 +280,7 @@ async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
     let (client, server) = fabric.connect().await;
     let data = pattern(9, 1 << 20);
     let source = frozen_buffer(&fabric.client, &data);
-    for _ in 0..rounds(20) {
+    for _ in 0..repetitions(20) {
         let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
         client
             .write(source.clone(), grant.remote(), None)
@@ -323,40 +323,43 @@ async fn empty_operations_need_no_grant(provider: Provider) {
 
 async fn many_connections_share_a_domain(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let mut ends = Vec::new();
+    let mut connection_pairs = Vec::new();
     for _ in 0..40 {
-        ends.push(fabric.connect().await);
+        connection_pairs.push(fabric.connect().await);
     }
-    let transfers = ends.iter().enumerate().map(|(i, (client, server))| {
-        let fabric = &fabric;
-        async move {
-            for round in 0..u64::from(rounds(20)) {
-                let grant = new_write_grant(server, &fabric.server, 4096).await;
-                let data = pattern(i as u64 * 1000 + round, 4096);
-                client
-                    .write(
-                        frozen_buffer(&fabric.client, &data),
-                        grant.remote(),
-                        Some(i as u32),
-                    )
-                    .await
-                    .unwrap();
-                assert_eq!(
-                    server.recv().await,
-                    Ok(Received::Immediate {
-                        value: i as u32,
-                        bytes: 4096
-                    })
-                );
-                assert_eq!(&grant.seal().await[..], &data[..]);
+    let transfers = connection_pairs
+        .iter()
+        .enumerate()
+        .map(|(i, (client, server))| {
+            let fabric = &fabric;
+            async move {
+                for round in 0..u64::from(repetitions(20)) {
+                    let grant = new_write_grant(server, &fabric.server, 4096).await;
+                    let data = pattern(i as u64 * 1000 + round, 4096);
+                    client
+                        .write(
+                            frozen_buffer(&fabric.client, &data),
+                            grant.remote(),
+                            Some(i as u32),
+                        )
+                        .await
+                        .unwrap();
+                    assert_eq!(
+                        server.recv().await,
+                        Ok(Received::Immediate {
+                            value: i as u32,
+                            bytes: 4096
+                        })
+                    );
+                    assert_eq!(&grant.seal().await[..], &data[..]);
+                }
             }
-        }
-    });
-    let tasks: Vec<_> = transfers.collect();
-    for task in tasks {
-        task.await;
+        });
+    let transfer_futures: Vec<_> = transfers.collect();
+    for transfer in transfer_futures {
+        transfer.await;
     }
-    drop(ends);
+    drop(connection_pairs);
     let pool = fabric.server.pool().clone();
     common::eventually("all memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
@@ -366,14 +369,14 @@ async fn many_connections_share_a_domain(provider: Provider) {
 
 async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let mut ends = Vec::new();
+    let mut connection_pairs = Vec::new();
     for _ in 0..14 {
-        ends.push(fabric.connect().await);
+        connection_pairs.push(fabric.connect().await);
     }
     let data = pattern(3, 14 * 4096);
     let stripe = frozen_buffer(&fabric.client, &data);
     let (mut grants, mut completions) = (Vec::new(), Vec::new());
-    for (i, (client, server)) in ends.iter().enumerate() {
+    for (i, (client, server)) in connection_pairs.iter().enumerate() {
         let grant = new_write_grant(server, &fabric.server, 4096).await;
         let shard = stripe.slice(i * 4096..(i + 1) * 4096).unwrap();
         completions.push(
@@ -398,7 +401,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let data = pattern(4, 1 << 20);
-    for round in 0..rounds(20) {
+    for round in 0..repetitions(20) {
         let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
         let completion = client
             .post_write(
@@ -480,7 +483,7 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let mut grant = new_write_grant(&server, &fabric.server, 4096).await;
-    for round in 0..rounds(50) as u8 {
+    for round in 0..repetitions(50) as u8 {
         client
             .write(
                 frozen_buffer(&fabric.client, &[round; 4096]),
@@ -508,14 +511,15 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
     assert_eq!(result, Err(OperationError::RemoteAccess));
 }
 
-/// Writes twenty times the pool's capacity (less on slow machines), without awaiting completions or
-/// receiving any message.
+/// Writes 20 times as much data as the pool holds (less on slow machines). The test awaits no
+/// completions and receives no messages, so the pool itself must reclaim the buffers of finished
+/// writes.
 async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
     let started_at = std::time::Instant::now();
-    let round_count = rounds(320);
+    let round_count = repetitions(320);
     for round in 1..=round_count {
         let mut buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
         buffer.fill(round as u8);
@@ -528,7 +532,7 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     }
     let elapsed_seconds = started_at.elapsed().as_secs();
     assert!(
-        elapsed_seconds < 5 * u64::from(slowness()),
+        elapsed_seconds < 5 * u64::from(slowdown_factor()),
         "the writes took too long: {elapsed_seconds} s"
     );
     client.send(Bytes::from_static(b"done")).await.unwrap();
@@ -596,7 +600,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         (UNALIGNED_BYTES as u64, expected_transfers)
     );
     drop(source);
-    common::eventually("the memory is let go", || {
+    common::eventually("the caller's memory is released", || {
         pool.host_counters().adopted_bytes == 0
     })
     .await;
@@ -639,7 +643,7 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
             && read_buffer[UNALIGNED_BYTES..] == [0; 5]
     );
     drop((source, read_buffer));
-    common::eventually("the memory is let go", || {
+    common::eventually("the caller's memory is released", || {
         pool.host_counters().adopted_bytes == 0
     })
     .await;
@@ -648,14 +652,14 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
 async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let pool = fabric.server.pool().clone();
-    let adopted_bytes_equal = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
-    for round in 0..rounds(40) {
+    let is_adopted_byte_count = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
+    for round in 0..repetitions(40) {
         let (client, server) = fabric.connect().await;
         let buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES].into_boxed_slice());
         let grant = server
             .grant_write(buffer, 0..UNALIGNED_BYTES, LONG_TTL)
             .unwrap();
-        assert!(adopted_bytes_equal(UNALIGNED_BYTES));
+        assert!(is_adopted_byte_count(UNALIGNED_BYTES));
         let source = frozen_buffer(&fabric.client, &pattern(7, UNALIGNED_BYTES));
         let completion = client
             .post_write(source, grant.remote(), None)
@@ -663,12 +667,15 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
             .unwrap();
         if round % 2 == 0 {
             completion.await.unwrap();
-            assert!(adopted_bytes_equal(UNALIGNED_BYTES));
+            assert!(is_adopted_byte_count(UNALIGNED_BYTES));
         }
         // Whether the WRITE completed or was interrupted, the memory is released once nothing can
         // access it.
         drop(grant);
-        common::eventually("the memory is let go", || adopted_bytes_equal(0)).await;
+        common::eventually("the caller's memory is released", || {
+            is_adopted_byte_count(0)
+        })
+        .await;
     }
     // A rejected grant returns its buffer immediately.
     let (_client, server) = fabric.connect().await;

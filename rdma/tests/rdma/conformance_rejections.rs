@@ -2,7 +2,8 @@
 //! both ends.
 
 use crate::common::{
-    Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, rounds, scaled, tunables,
+    Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, repetitions, scaled,
+    tunables,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -67,7 +68,7 @@ impl ConnectedPair {
             self.server
                 .grant_write(fabric.server.pool().try_lease(1).unwrap(), 0..1, LONG_TTL);
         assert_eq!(
-            result.err().map(|rejected| rejected.error),
+            result.err().map(|rejection| rejection.error),
             Some(GrantError::Disconnected)
         );
     }
@@ -105,7 +106,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             bytes: 2,
             ..remote
         }),
-        ("the wrong right", |remote| remote),
+        ("a grant for the opposite access", |remote| remote),
     ];
     for (label, mutate) in mutations {
         // WRITE
@@ -123,7 +124,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             .server
             .grant_write(buffer, GRANTED_RANGE, LONG_TTL)
             .unwrap();
-        let destination = if label == "the wrong right" {
+        let destination = if label == "a grant for the opposite access" {
             read_grant.remote()
         } else {
             mutate(write_grant.remote())
@@ -160,7 +161,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             .server
             .grant_write(untouched_buffer, GRANTED_RANGE, LONG_TTL)
             .unwrap();
-        let remote = if label == "the wrong right" {
+        let remote = if label == "a grant for the opposite access" {
             write_grant.remote()
         } else {
             mutate(read_grant.remote())
@@ -201,7 +202,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
             bytes: 1,
             ..remote
         }),
-        ("the pool's address", |remote| Remote {
+        ("an address in the pool", |remote| Remote {
             address: 1 << 32,
             bytes: 1,
             ..remote
@@ -406,7 +407,8 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
         assert_eq!(completion.await, expected, "operation {i}");
     }
     pair.assert_failed(&fabric).await;
-    // A chain whose first operation fails reports the error once.
+    // If the WRITE of a WRITE-then-SEND pair fails, the pair's single completion reports that
+    // error.
     let pair = ConnectedPair::new(&mut fabric).await;
     let invalid_remote = Remote {
         key: 1,
@@ -432,13 +434,13 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
     panic!("a failed operation never released its source buffer");
 }
 
-/// Drops grants at varying moments during a burst of writes. The next owner of a grant's memory
-/// must see only its own bytes.
+/// Drops grants at varying moments during a burst of writes. Once the memory has a new owner, no
+/// late WRITE may change it.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[0xbb; 256 << 10]);
     let expected = vec![0xaa; 15 << 20];
-    for round in 0..u64::from(rounds(60)) {
+    for round in 0..u64::from(repetitions(60)) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(256 << 10).await.unwrap();
         let grant = server.grant_write(buffer, 0..256 << 10, LONG_TTL).unwrap();
@@ -528,7 +530,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[5; 100]);
     let mut sent_count = 0u32;
-    for sends_after_write in [true, false] {
+    for precedes_message_with_write in [true, false] {
         let (client, server) = fabric.connect().await;
         let grant = server
             .grant_write(
@@ -537,7 +539,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
                 LONG_TTL,
             )
             .unwrap();
-        let send = async |message: Bytes| match sends_after_write {
+        let send = async |message: Bytes| match precedes_message_with_write {
             true => {
                 client
                     .post_write_then_send(source.clone(), grant.remote(), message)
@@ -571,7 +573,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
         assert!(server.recv().await.is_err());
     }
 
-    // A receiver that is merely slow causes no error.
+    // A receiver that is slow, but not stalled, causes no error.
     let (client, server) = fabric.connect().await;
     let slow_receive = async {
         tokio::time::sleep(scaled(Duration::from_millis(25))).await;
@@ -634,10 +636,10 @@ async fn dropping_the_last_clone_closes(provider: Provider) {
 
 async fn other_cluster_is_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
+    let other_cluster_domain = open(provider, &ClusterKey::generate(), "stranger", tunables());
     let server_endpoint = fabric.listener.local_endpoint();
     for _ in 0..3 {
-        let error = other_cluster
+        let error = other_cluster_domain
             .connect(&server_endpoint, ConnectOptions::default())
             .await
             .unwrap_err();
@@ -763,14 +765,15 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
             // The RDMA connection manager offers no way to open a connection and send nothing, so
             // use peers with the wrong key instead.
             _ => {
-                let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
+                let other_cluster_domain =
+                    open(provider, &ClusterKey::generate(), "stranger", tunables());
                 let server_endpoint = server_endpoint.clone();
-                let connect_task = async move {
-                    other_cluster
+                let connect_future = async move {
+                    other_cluster_domain
                         .connect(&server_endpoint, ConnectOptions::default())
                         .await
                 };
-                idle_peers.push(Box::new(tokio::spawn(connect_task)));
+                idle_peers.push(Box::new(tokio::spawn(connect_future)));
             }
         }
     }
@@ -788,7 +791,7 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
 async fn connections_leak_nothing(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let data = pattern(5, 10_000);
-    for i in 0..rounds(200) {
+    for i in 0..repetitions(200) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(10_000).await.unwrap();
         let grant = server.grant_write(buffer, 0..10_000, LONG_TTL).unwrap();

@@ -1,5 +1,5 @@
-//! Tests of verbs connections: their use of host resources, multiple devices, and the removal of a
-//! device that has a listener.
+//! Tests of verbs connections: how many host resources they use, how they use multiple devices, and
+//! what happens when a listener's device is removed.
 
 mod verbs {
     use crate::common::{
@@ -13,9 +13,9 @@ mod verbs {
     /// the open device.
     fn count_completion_channels() -> usize {
         let fd_entries = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-        let fd_targets = fd_entries.filter_map(|file| std::fs::read_link(file.path()).ok());
+        let fd_targets = fd_entries.filter_map(|fd_entry| std::fs::read_link(fd_entry.path()).ok());
         fd_targets
-            .filter(|link| link.to_string_lossy().contains("infinibandevent"))
+            .filter(|fd_target| fd_target.to_string_lossy().contains("infinibandevent"))
             .count()
     }
 
@@ -47,7 +47,7 @@ mod verbs {
         .await;
     }
 
-    fn sh(command: &str) {
+    fn run_shell(command: &str) {
         assert!(
             Command::new("sh")
                 .args(["-ec", command])
@@ -63,11 +63,11 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn two_devices_serve_one_domain() {
-        sh(
+        run_shell(
             "ip link add rxe-net98 type dummy; ip link set rxe-net98 mtu 4500; ip addr add \
              10.98.0.1/24 dev rxe-net98",
         );
-        sh("ip link set rxe-net98 up; rdma link add rxe98 type rxe netdev rxe-net98");
+        run_shell("ip link set rxe-net98 up; rdma link add rxe98 type rxe netdev rxe-net98");
         let key = ClusterKey::generate();
         let [server, client] =
             ["server", "client"].map(|name| open(Provider::Verbs, &key, name, tunables()));
@@ -117,7 +117,7 @@ mod verbs {
             [first_candidate(0), first_candidate(1)],
             [endpoints[0].clone(), endpoints[1].clone()]
         );
-        sh("ip link set rxe-net98 down");
+        run_shell("ip link set rxe-net98 down");
         // Port states are polled once a second.
         with_step_timeout(async {
             while first_candidate(1) != endpoints[0] {
@@ -126,21 +126,21 @@ mod verbs {
         })
         .await;
         assert_eq!(first_candidate(0), endpoints[0]);
-        // Run the command in the background, since the deletion completes only after this process
+        // Delete the interface in the background, because the deletion blocks until this process
         // exits.
-        sh("ip link del rxe-net98 &");
+        run_shell("ip link del rxe-net98 &");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn a_listener_outlives_its_device() {
         const ADD_DEVICE_COMMAND: &str = "rdma link add rxe99 type rxe netdev rxe-net99";
-        sh(
+        run_shell(
             "ip link add rxe-net99 type dummy; ip link set rxe-net99 mtu 4500; ip addr add \
              10.99.0.1/24 dev rxe-net99",
         );
-        sh("ip link set rxe-net99 up");
-        sh(ADD_DEVICE_COMMAND);
+        run_shell("ip link set rxe-net99 up");
+        run_shell(ADD_DEVICE_COMMAND);
         let key = ClusterKey::generate();
         let server = open(Provider::Verbs, &key, "server", tunables());
         let mut listener = server
@@ -149,9 +149,9 @@ mod verbs {
             .unwrap();
         let endpoint = listener.local_endpoint();
         // Blocks until the device is no longer open anywhere.
-        let removal_task = tokio::task::spawn_blocking(|| sh("rdma link del rxe99"));
+        let removal_task = tokio::task::spawn_blocking(|| run_shell("rdma link del rxe99"));
         with_step_timeout(removal_task).await.unwrap();
-        sh(ADD_DEVICE_COMMAND);
+        run_shell(ADD_DEVICE_COMMAND);
         let client = open(Provider::Verbs, &key, "client", tunables());
         let accept_future = async {
             listener
@@ -176,8 +176,8 @@ mod verbs {
             .await
             .unwrap();
         with_step_timeout(server_end.recv()).await.unwrap();
-        // Run the command in the background, since the deletion completes only after this process
+        // Delete the interface in the background, because the deletion blocks until this process
         // exits.
-        sh("ip link del rxe-net99 &");
+        run_shell("ip link del rxe-net99 &");
     }
 }

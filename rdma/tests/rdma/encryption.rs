@@ -14,14 +14,14 @@ use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const SHORT_DELAY: Duration = Duration::from_millis(5);
-/// Bytes that the initiator sends before its first record: the handshake's first message (with the
-/// hello `fabric`), its proof of the cluster key, and the `Setup` message.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Bytes that the initiator sends before its first TLS record: the first handshake message (48),
+/// the proof that it knows the cluster key (32), and the `Setup` message (128).
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
 /// Offset of the encryption offer within the preamble.
 const OFFER_OFFSET: usize = 48 + 32 + 59;
 
-fn open(key: &ClusterKey, encryption: WireEncryption) -> Domain {
+fn open_tcp_domain(key: &ClusterKey, encryption: WireEncryption) -> Domain {
     let mut config = DomainConfig::new(Provider::Tcp, "encryption", key.clone(), POOL_BYTES);
     config.encryption = encryption;
     Domain::open(config).unwrap()
@@ -37,7 +37,10 @@ struct DomainPair {
 impl DomainPair {
     async fn new(client_encryption: WireEncryption, server_encryption: WireEncryption) -> Self {
         let key = ClusterKey::generate();
-        let (client, server) = (open(&key, client_encryption), open(&key, server_encryption));
+        let (client, server) = (
+            open_tcp_domain(&key, client_encryption),
+            open_tcp_domain(&key, server_encryption),
+        );
         let listener = server
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
@@ -51,7 +54,7 @@ impl DomainPair {
 
     fn address(&self) -> SocketAddr {
         let Endpoint::Tcp(address) = self.listener.local_endpoint() else {
-            panic!("not over TCP")
+            panic!("expected a TCP listener")
         };
         address
     }
@@ -70,14 +73,14 @@ impl DomainPair {
                 let server = incoming.unwrap().accept(Vec::new()).await;
                 Ok((connect_task.await.unwrap()?, server?))
             }
-            () = async { while !connect_task.is_finished() { tokio::time::sleep(SHORT_DELAY).await } } => {
+            () = async { while !connect_task.is_finished() { tokio::time::sleep(POLL_INTERVAL).await } } => {
                 connect_task.await.unwrap().map(|_| panic!("connected without being accepted"))
             }
         }
     }
 }
 
-/// Transfers `payload` with every kind of operation, and as messages in both directions.
+/// Transfers `payload` by WRITE and by READ, and sends a part of it as a message in each direction.
 async fn exercise_all_operations(
     domains: &DomainPair,
     client: &Connection,
@@ -130,8 +133,8 @@ async fn exercise_all_operations(
 #[tokio::test]
 async fn encrypted_traffic_leaks_no_plaintext() {
     let payload = pattern(77, 300_000);
-    // A connection is encrypted if one end wants encryption and the other supports it. On the wire,
-    // `never` looks like an old version without encryption support.
+    // A connection is encrypted if one end wants encryption and the other supports it. To its peer,
+    // an end with `Never` looks like an old release that cannot encrypt.
     for (client_encryption, server_encryption, is_encrypted) in [
         (Always, Auto, true),
         (Auto, Always, true),
@@ -191,8 +194,8 @@ enum Attack {
     Downgrade,
 }
 
-/// Starts a proxy that applies `attack` to the client's third record, and forwards everything else
-/// unchanged.
+/// Starts a proxy that applies `attack` to the client's third record after the TLS handshake, and
+/// forwards everything else unchanged.
 async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy_address = listener.local_addr().unwrap();
@@ -219,7 +222,8 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
             server_writer.write_all(&preamble[range]).await.unwrap();
         }
         let mut delayed_record = Vec::new();
-        // The first four records are ClientHello, ChangeCipherSpec, Finished and the confirmation.
+        // Records -4 to -1 are the handshake: ClientHello, ChangeCipherSpec, Finished and the
+        // confirmation.
         for record_number in -4.. {
             let mut record = vec![0; 5];
             if client_reader.read_exact(&mut record).await.is_err() {
@@ -228,7 +232,7 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
             let payload_len = usize::from(u16::from_be_bytes([record[3], record[4]]));
             record.resize(5 + payload_len, 0);
             client_reader.read_exact(&mut record[5..]).await.unwrap();
-            let output = match (record_number, attack) {
+            let forwarded_bytes = match (record_number, attack) {
                 (2, Attack::Modify) => {
                     record[5 + payload_len / 2] ^= 1;
                     record
@@ -241,7 +245,7 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
                 }
                 _ => [record, std::mem::take(&mut delayed_record)].concat(),
             };
-            if server_writer.write_all(&output).await.is_err() {
+            if server_writer.write_all(&forwarded_bytes).await.is_err() {
                 return;
             }
         }
@@ -284,17 +288,19 @@ async fn tampered_record_closes_connection_without_writing() {
             with_step_timeout(server.closed()).await;
             assert!(
                 server.recv().await.is_err(),
-                "{attack:?}: an incomplete write must not be announced"
+                "{attack:?}: an incomplete write must not deliver its immediate data"
             );
         }
         let sealed_grant = grant.seal().await;
-        let written_bytes = sealed_grant
+        let matching_prefix_len = sealed_grant
             .iter()
             .zip(&payload)
             .take_while(|(written_byte, sent_byte)| written_byte == sent_byte)
             .count();
         assert!(
-            sealed_grant[written_bytes..].iter().all(|byte| *byte == 0),
+            sealed_grant[matching_prefix_len..]
+                .iter()
+                .all(|byte| *byte == 0),
             "{attack:?}: only a prefix of the sent data may reach the granted memory"
         );
     }

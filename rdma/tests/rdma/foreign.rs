@@ -1,8 +1,9 @@
-//! Tests of manually connected queue pairs: transfers, rejected accesses and resource cleanup.
+//! Tests of `ForeignDomain`, whose queue pairs are connected without the RDMA connection manager:
+//! transfers, rejected accesses and resource cleanup.
 // Without the verbs feature, the values dropped here hold no resources.
 #![allow(clippy::drop_non_drop)]
 
-use crate::common::{eventually, pattern, slowness, with_step_timeout};
+use crate::common::{eventually, pattern, slowdown_factor, with_step_timeout};
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tenfour_rdma::{
 const POOL_BYTES: usize = 8 << 20;
 
 fn open(name: &str) -> ForeignDomain {
-    slowness();
+    slowdown_factor();
     let tunables = Tunables {
         operation_timeout: Duration::from_secs(2),
         ..Tunables::default()
@@ -97,8 +98,8 @@ async fn write(
         .await
 }
 
-async fn assert_no_memory_held(domains: [&ForeignDomain; 2]) {
-    eventually("all memory is back", || {
+async fn wait_until_pools_are_free(domains: [&ForeignDomain; 2]) {
+    eventually("all memory returns to the pools", || {
         domains
             .iter()
             .all(|domain| domain.pool().free_bytes() == POOL_BYTES)
@@ -143,14 +144,16 @@ mod verbs {
     async fn reads_writes_and_immediates_work() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let (server_pair, peer) = connect(
+            let (server_pair, client_pair) = connect(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
             for size in [1, 4096, 300_000] {
                 let data = pattern(size as u64, size);
-                let exposed_memory = peer.expose_for_read(frozen_buffer(&client, &data)).unwrap();
+                let exposed_memory = client_pair
+                    .expose_for_read(frozen_buffer(&client, &data))
+                    .unwrap();
                 assert!(
                     read(&server_pair, &server, size, exposed_memory.remote_address())
                         .await
@@ -159,7 +162,7 @@ mod verbs {
                     "{size}"
                 );
                 drop(exposed_memory);
-                let exposed_memory = peer
+                let exposed_memory = client_pair
                     .expose_for_write(client.pool().try_lease(size).unwrap())
                     .unwrap();
                 write(
@@ -173,7 +176,7 @@ mod verbs {
                 assert!(exposed_memory.revoke().unwrap()[..] == data, "{size}");
             }
             // The peer writes, and signals completion with immediate data.
-            let (write_only_pair, peer) = connect(
+            let (write_only_pair, client_pair) = connect(
                 (&server, PeerAccess::WriteOnly),
                 (&client, PeerAccess::ReadWrite),
             )
@@ -184,7 +187,7 @@ mod verbs {
             write_only_pair.post_receive().unwrap();
             let data = pattern(7, 5000);
             write(
-                &peer,
+                &client_pair,
                 frozen_buffer(&client, &data),
                 exposed_memory.remote_address(),
                 Some(0xdead_beef),
@@ -197,11 +200,16 @@ mod verbs {
             assert!(exposed_memory.revoke().unwrap()[..] == data);
             // The memory is no longer accessible, although the connection is still up.
             assert!(!write_only_pair.is_broken());
-            let late_write_result =
-                write(&peer, frozen_buffer(&client, &data), remote_address, None).await;
+            let late_write_result = write(
+                &client_pair,
+                frozen_buffer(&client, &data),
+                remote_address,
+                None,
+            )
+            .await;
             assert_eq!(late_write_result, Err(OperationError::RemoteAccess));
-            drop((server_pair, write_only_pair, peer));
-            assert_no_memory_held([&server, &client]).await;
+            drop((server_pair, write_only_pair, client_pair));
+            wait_until_pools_are_free([&server, &client]).await;
         })
         .await;
     }
@@ -213,12 +221,12 @@ mod verbs {
             let (server, client) = (open("server"), open("client"));
             let data = pattern(3, 4096);
             for case in 0..50 {
-                let (write_only_pair, peer) = connect(
+                let (write_only_pair, client_pair) = connect(
                     (&server, PeerAccess::WriteOnly),
                     (&client, PeerAccess::ReadWrite),
                 )
                 .await;
-                let (other_pair, _other_peer) = connect(
+                let (other_pair, _other_client_pair) = connect(
                     (&server, PeerAccess::WriteOnly),
                     (&client, PeerAccess::ReadWrite),
                 )
@@ -248,7 +256,7 @@ mod verbs {
                 if remote == exposed_memory.remote_address() {
                     continue;
                 }
-                let result = write(&peer, frozen_buffer(&client, &data), remote, None).await;
+                let result = write(&client_pair, frozen_buffer(&client, &data), remote, None).await;
                 assert_eq!(
                     result,
                     Err(OperationError::RemoteAccess),
@@ -266,7 +274,7 @@ mod verbs {
                 assert!(other_exposed_memory.revoke().is_some());
             }
             // Write access does not imply read access, and `PeerAccess::None` allows neither.
-            let (write_only_pair, peer) = connect(
+            let (write_only_pair, client_pair) = connect(
                 (&server, PeerAccess::WriteOnly),
                 (&client, PeerAccess::ReadWrite),
             )
@@ -274,7 +282,7 @@ mod verbs {
             let exposed_memory = write_only_pair
                 .expose_for_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
-            let result = read(&peer, &client, 4096, exposed_memory.remote_address()).await;
+            let result = read(&client_pair, &client, 4096, exposed_memory.remote_address()).await;
             // The queue pair rejects the READ before checking the key.
             let is_rejected = matches!(
                 result,
@@ -282,7 +290,7 @@ mod verbs {
             );
             assert!(is_rejected, "{result:?}");
             drop(exposed_memory);
-            let (server_pair, peer) = connect(
+            let (server_pair, client_pair) = connect(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
@@ -292,7 +300,7 @@ mod verbs {
                 .unwrap();
             assert!(
                 write(
-                    &peer,
+                    &client_pair,
                     frozen_buffer(&client, &data),
                     exposed_memory.remote_address(),
                     None
@@ -301,7 +309,7 @@ mod verbs {
                 .is_err()
             );
             drop(exposed_memory);
-            assert_no_memory_held([&server, &client]).await;
+            wait_until_pools_are_free([&server, &client]).await;
         })
         .await;
     }
@@ -311,12 +319,12 @@ mod verbs {
     async fn memory_is_held_until_completion_or_failure() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let (server_pair, peer) = connect(
+            let (server_pair, client_pair) = connect(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = peer
+            let exposed_memory = client_pair
                 .expose_for_read(frozen_buffer(&client, &pattern(1, 1 << 20)))
                 .unwrap();
             // Drop the completion without waiting for it.
@@ -335,7 +343,7 @@ mod verbs {
             // The peer closes its queue pair without notice.
             let remote_address = exposed_memory.remote_address();
             drop(exposed_memory);
-            peer.close();
+            client_pair.close();
             let read_result = read(&server_pair, &server, 4096, remote_address).await;
             assert!(
                 matches!(
@@ -352,14 +360,14 @@ mod verbs {
             assert!(
                 server_pair.next_arrival().await.is_err() && server_pair.post_receive().is_err()
             );
-            // Operations that are rejected before they are posted.
-            let (server_pair, peer) = connect(
+            // The remaining operations are rejected locally, before they are posted.
+            let (server_pair, client_pair) = connect(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
             assert!(matches!(
-                server_pair.connect(peer.local_address()).await,
+                server_pair.connect(client_pair.local_address()).await,
                 Err(ForeignError::InvalidState)
             ));
             let foreign_buffer = client.pool().try_lease(10).unwrap();
@@ -378,8 +386,8 @@ mod verbs {
                 read(&unconnected_pair, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
-            drop((server_pair, peer, unconnected_pair));
-            assert_no_memory_held([&server, &client]).await;
+            drop((server_pair, client_pair, unconnected_pair));
+            wait_until_pools_are_free([&server, &client]).await;
         })
         .await;
     }
@@ -390,25 +398,25 @@ mod verbs {
     async fn cancelling_a_write_while_it_is_posted_closes_the_queue_pair() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let (server_pair, peer) = connect(
+            let (server_pair, client_pair) = connect(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = peer
+            let exposed_memory = client_pair
                 .expose_for_write(client.pool().try_lease(1 << 20).unwrap())
                 .unwrap();
             let source = frozen_buffer(&server, &pattern(1, 1 << 20));
             let mut post_future =
                 Box::pin(server_pair.post_write(source, exposed_memory.remote_address(), None));
-            let is_started =
+            let is_post_in_progress =
                 poll_fn(|context| Poll::Ready(post_future.as_mut().poll(context).is_pending()))
                     .await;
-            assert!(is_started && !server_pair.is_broken());
+            assert!(is_post_in_progress && !server_pair.is_broken());
             drop(post_future);
             assert!(server_pair.is_broken());
-            drop((exposed_memory, server_pair, peer));
-            assert_no_memory_held([&server, &client]).await;
+            drop((exposed_memory, server_pair, client_pair));
+            wait_until_pools_are_free([&server, &client]).await;
         })
         .await;
     }

@@ -1,9 +1,10 @@
-//! Tests of the fabric between real processes, with peers that are killed, paused or resumed late.
+//! Tests of the fabric between real processes, with peers that are killed, or paused and later
+//! resumed.
 //!
 //! The peer is a second instance of this test binary, started with `TENFOUR_FABRIC_PEER` set.
 
 use crate::common::{
-    self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, rounds, scaled,
+    self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, repetitions, scaled,
     with_step_timeout,
 };
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use tenfour_rdma::{
 };
 
 const PEER_ENV_VAR: &str = "TENFOUR_FABRIC_PEER";
-const KEY: [u8; 32] = [42; 32];
+const CLUSTER_KEY_BYTES: [u8; 32] = [42; 32];
 
 struct ParentProcess {
     domain: Domain,
@@ -29,7 +30,12 @@ impl ParentProcess {
     /// Spawns a peer process in `role`, and accepts its connection.
     async fn new(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
         let dir = tempfile::tempdir().unwrap();
-        let domain = open(provider, &ClusterKey::from_bytes(KEY), "parent", tunables);
+        let domain = open(
+            provider,
+            &ClusterKey::from_bytes(CLUSTER_KEY_BYTES),
+            "parent",
+            tunables,
+        );
         let mut listener = domain.listen(&endpoint(provider, &dir)).await.unwrap();
         let child = Command::new(std::env::current_exe().unwrap())
             .args([
@@ -58,7 +64,7 @@ impl ParentProcess {
         )
     }
 
-    fn signal(&self, signal: rustix::process::Signal) {
+    fn signal_peer(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, signal).unwrap();
     }
@@ -95,7 +101,7 @@ fn peer() {
     runtime.block_on(async {
         let domain = open(
             endpoint.provider(),
-            &ClusterKey::from_bytes(KEY),
+            &ClusterKey::from_bytes(CLUSTER_KEY_BYTES),
             "peer",
             common::tunables(),
         );
@@ -127,7 +133,8 @@ fn decode_remote(bytes: &[u8]) -> Remote {
     }
 }
 
-/// Grants 1 MiB for writing and a page for reading, sends both grants, and waits to be killed.
+/// Grants the parent 1 MiB for writing and one page for reading, sends it both grants, and waits to
+/// be killed.
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let buffer = domain.pool().lease(1 << 20).await.unwrap();
     let write_grant = connection
@@ -207,7 +214,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
         }
     });
     tokio::time::sleep(scaled(Duration::from_millis(30))).await;
-    parent.signal(rustix::process::Signal::KILL);
+    parent.signal_peer(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
     let last_result = with_step_timeout(write_burst).await.unwrap();
     // The kernel may release the killed process's memory before destroying its queue pair. In
@@ -258,9 +265,8 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
     for _ in 0..5 {
         with_step_timeout(connection.recv()).await.unwrap();
     }
-    parent.signal(rustix::process::Signal::KILL);
-    // Once the peer's death is detected, new grants are rejected, but the existing one can still be
-    // sealed.
+    parent.signal_peer(rustix::process::Signal::KILL);
+    // After the peer's death is detected, `seal` must still revoke the grant and return its buffer.
     loop {
         if let Err(error) = with_step_timeout(connection.recv()).await {
             assert_eq!(error, ConnectionError::PeerGone);
@@ -273,7 +279,7 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
     parent.wait_for_memory_release().await;
 }
 
-fn short_timeouts() -> Tunables {
+fn tunables_with_short_timeout() -> Tunables {
     Tunables {
         operation_timeout: Duration::from_millis(300),
         ..common::tunables()
@@ -284,9 +290,10 @@ async fn a_paused_peer_times_out(provider: Provider) {
     if provider == Provider::Verbs {
         return a_paused_peer_is_served_by_its_device().await;
     }
-    let (parent, connection) = ParentProcess::new(provider, "grants", short_timeouts()).await;
+    let (parent, connection) =
+        ParentProcess::new(provider, "grants", tunables_with_short_timeout()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
-    parent.signal(rustix::process::Signal::STOP);
+    parent.signal_peer(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
     let source: Frozen = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
     let first_write = connection
@@ -316,18 +323,18 @@ async fn a_paused_peer_times_out(provider: Provider) {
             "the buffer should be quarantined while the peer may read it"
         );
     }
-    parent.signal(rustix::process::Signal::CONT);
+    parent.signal_peer(rustix::process::Signal::CONT);
     parent.wait_for_memory_release().await;
 }
 
 /// A device executes one-sided operations even while the process that uses it is paused. Only
-/// operations that need the process itself will stall.
+/// operations that need the process to run, such as SENDs, stall.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn a_paused_peer_is_served_by_its_device() {
     let (parent, connection) =
         ParentProcess::new(Provider::Verbs, "grants", common::tunables()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
-    parent.signal(rustix::process::Signal::STOP);
+    parent.signal_peer(rustix::process::Signal::STOP);
     let source = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
     connection.write(source, write_remote, None).await.unwrap();
     let error = loop {
@@ -338,7 +345,7 @@ async fn a_paused_peer_is_served_by_its_device() {
         }
     };
     assert_eq!(error, OperationError::ReceiverNotReady);
-    parent.signal(rustix::process::Signal::CONT);
+    parent.signal_peer(rustix::process::Signal::CONT);
     parent.wait_for_memory_release().await;
 }
 
@@ -354,13 +361,13 @@ async fn dead_peers_leak_nothing(provider: Provider) {
     let mut fabric = common::Fabric::new(provider).await;
     drop(fabric.connect().await);
     let baseline_open_files = count_open_files();
-    for _ in 0..rounds(1000) {
+    for _ in 0..repetitions(1000) {
         let (client, server) = fabric.connect().await;
         client.send(Bytes::from_static(b"hello")).await.unwrap();
         drop(server);
     }
     // Allow for connections that are still closing, and for those of other tests.
-    eventually("files are closed", || {
+    eventually("the connections' file descriptors are closed", || {
         count_open_files() < baseline_open_files + 100
     })
     .await;

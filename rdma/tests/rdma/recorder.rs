@@ -51,17 +51,17 @@ impl RecordingProxy {
             "the payload should have passed through this recorder"
         );
         let chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
-        // Filter by a 3-byte prefix, so that most windows need no hashing.
+        // Check the first 3 bytes in a lookup table, so that most positions need no hash lookup.
         let prefix_index =
             |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
         let mut is_payload_prefix = vec![false; 1 << 24];
         chunks
             .iter()
             .for_each(|chunk| is_payload_prefix[prefix_index(chunk)] = true);
-        let windows = captured_bytes
+        let leaked_windows = captured_bytes
             .windows(8)
             .filter(|window| is_payload_prefix[prefix_index(window)] && chunks.contains(window));
-        windows.collect::<HashSet<_>>().len()
+        leaked_windows.collect::<HashSet<_>>().len()
     }
 }
 
@@ -72,14 +72,14 @@ async fn forward(
 ) -> io::Result<()> {
     let mut buf = vec![0; 64 << 10];
     loop {
-        let count = reader.read(&mut buf).await?;
-        if count == 0 {
+        let read_len = reader.read(&mut buf).await?;
+        if read_len == 0 {
             return writer.shutdown().await;
         }
         captured_bytes
             .lock()
             .unwrap()
-            .extend_from_slice(&buf[..count]);
-        writer.write_all(&buf[..count]).await?;
+            .extend_from_slice(&buf[..read_len]);
+        writer.write_all(&buf[..read_len]).await?;
     }
 }

@@ -94,7 +94,7 @@ async fn assert_one_pool_serves(providers: &[Provider]) {
                 .is_err()
         );
         drop((source, grant, connections));
-        common::eventually("all memory is back", || {
+        common::eventually("all memory returns to the pools", || {
             (client.pool().free_bytes(), server.pool().free_bytes()) == initial_free_bytes
         })
         .await;
@@ -211,11 +211,11 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
     .await;
 }
 
-/// Changes the time scale of the whole process, so it must not share a process with tests that wait
-/// for a timeout. nextest runs each test in its own process.
+/// This test changes the time scale of the whole process, so it must not share a process with tests
+/// that wait for a timeout. nextest runs each test in its own process.
 #[tokio::test]
 async fn idle_unauthenticated_peers_cannot_lock_out_others() {
-    common::slowness();
+    common::slowdown_factor();
     // Lengthen all timeouts, so that the idle peers are not disconnected during the test.
     TimeScale::try_from(1000.0).unwrap().set_for_process();
     with_step_timeout(async {
