@@ -208,7 +208,7 @@ impl LoadClient for Worker {
         };
         let total_bytes: u64 = objects.iter().map(|(_, content)| content.len()).sum();
         let buffer = native
-            .lease(usize::try_from(total_bytes)?, usize::MAX)
+            .take_or_allocate_buffer(usize::try_from(total_bytes)?, usize::MAX)
             .await?;
         match operation {
             Operation::Put => native.put_many(objects, buffer).await,
@@ -308,18 +308,22 @@ impl NativeWorker {
     /// Returns a registered buffer of exactly `bytes` bytes.
     async fn ensure_buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
         let bytes = usize::try_from(bytes)?;
-        let buffer = self.lease(bytes, bytes).await?;
+        let buffer = self.take_or_allocate_buffer(bytes, bytes).await?;
         Ok(self.buffer.insert(buffer))
     }
 
     /// Takes the worker's buffer if its length is in `min_bytes..=max_bytes`. Otherwise leases a
     /// new buffer of `min_bytes` bytes.
-    async fn lease(&mut self, bytes: usize, max_bytes: usize) -> Result<Buffer> {
+    async fn take_or_allocate_buffer(
+        &mut self,
+        min_bytes: usize,
+        max_bytes: usize,
+    ) -> Result<Buffer> {
         match self.buffer.take() {
-            Some(buffer) if (bytes..=max_bytes).contains(&buffer.len()) => Ok(buffer),
+            Some(buffer) if (min_bytes..=max_bytes).contains(&buffer.len()) => Ok(buffer),
             unsuitable_buffer => {
                 drop(unsuitable_buffer);
-                Ok(self.client.buffer(bytes).await?)
+                Ok(self.client.buffer(min_bytes).await?)
             }
         }
     }
@@ -350,7 +354,7 @@ impl NativeWorker {
 
     async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let len = usize::try_from(bytes)?;
-        let destination = self.lease(len, usize::MAX).await?;
+        let destination = self.take_or_allocate_buffer(len, usize::MAX).await?;
         let range = offset.map_or(Range::All, |start| Range::From(start, Some(start + bytes)));
         let options = GetOptions {
             range,

@@ -47,16 +47,16 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     }
     let (mut key_page_latencies, mut version_page_latencies) = (Vec::new(), Vec::new());
     for _ in 0..SAMPLE_COUNT {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let key_count = client.list(list::PREFIX, None, None).await?.objects.len();
-        key_page_latencies.push(started.elapsed());
+        key_page_latencies.push(started_at.elapsed());
         ensure!(
             key_count == PAGE_KEYS.min(arguments.keys as usize),
             "the listing page has an unexpected size: {key_count} keys"
         );
-        let started = Instant::now();
+        let started_at = Instant::now();
         let version_count = client.list_versions(list::PREFIX).await?;
-        version_page_latencies.push(started.elapsed());
+        version_page_latencies.push(started_at.elapsed());
         ensure!(
             version_count >= PAGE_KEYS.min(arguments.keys as usize),
             "the version listing page has an unexpected size: {version_count} versions"
@@ -86,14 +86,14 @@ async fn measure_key(client: &S3, key: &str, version_count: u64) -> Result<Vec<S
     }
     let (mut get_latencies, mut put_latencies) = (Vec::<Duration>::new(), Vec::new());
     for _ in 0..SAMPLE_COUNT {
-        let started = Instant::now();
+        let started_at = Instant::now();
         client.get_bytes(key, None).await?;
-        get_latencies.push(started.elapsed());
+        get_latencies.push(started_at.elapsed());
     }
     for _ in 0..SAMPLE_COUNT {
-        let started = Instant::now();
+        let started_at = Instant::now();
         client.put(key, Body::empty()).await?;
-        put_latencies.push(started.elapsed());
+        put_latencies.push(started_at.elapsed());
     }
     Ok(vec![
         version_count.to_string(),

@@ -99,7 +99,7 @@ fn bench_appends(
         completion_receiver.recv().unwrap();
     }
     let flush_count = store.status().flushes - initial_flush_count;
-    report(
+    print_row(
         "",
         payload_bytes,
         queue_depth,
@@ -190,7 +190,7 @@ fn bench_reads(
     for _ in 0..queue_depth {
         completion_receiver.recv().unwrap();
     }
-    report(
+    print_row(
         "read",
         payload_bytes,
         queue_depth,
@@ -201,7 +201,7 @@ fn bench_reads(
     );
 }
 
-fn report(
+fn print_row(
     label: &str,
     payload_bytes: usize,
     queue_depth: usize,

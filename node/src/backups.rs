@@ -1,9 +1,9 @@
 //! Deletes the shards of metadata backups, complete or not, that a later backup has made obsolete.
 //!
 //! Metadata group 0 decides which backups are retained. A backup that is missing from group 0's
-//! history is kept: it either started after the list was fetched, or belongs to another incarnation
-//! of the metadata. After a restore, only backups started since the restore are deleted, until an
-//! operator confirms the restored state.
+//! history is kept: it either started after the list was fetched, or predates a restore or
+//! reinitialisation of the metadata. After a restore, only backups started since the restore are
+//! deleted, until an operator confirms the restored state.
 
 use crate::OpenDisks;
 use crate::background::BackgroundTask;
@@ -103,8 +103,6 @@ fn start_removals<M: RecordMemory>(
     }
 }
 
-/// Deletes the disk's shards of obsolete backups, and returns the number deleted.
-///
 /// Deletes the disk's shards of obsolete backups, and returns the number deleted.
 ///
 /// `state_mark` identifies the current incarnation of the metadata. If the disk has stored a

@@ -12,7 +12,8 @@ use tenfour_types::{ClusterId, DiskId, NodeId};
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
 /// Default size of the memory through which direct reads are sent to clients.
 pub const CLIENT_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum size of that memory, and of the memory for DC targets.
+/// Minimum size of the memory for direct reads, including reads to dynamically connected (DC)
+/// targets.
 pub const CLIENT_BYTES_MIN: usize = 16 << 20;
 /// Default segment size.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
@@ -95,7 +96,7 @@ impl Default for GcConfig {
     }
 }
 
-/// Default time in which scrub verifies every shard.
+/// Default duration of a scrub cycle, which verifies every shard once.
 pub const SCRUB_CYCLE_DEFAULT: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Default maximum read rate of scrub per disk.
 pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
@@ -143,7 +144,8 @@ pub struct NodeConfig {
     pub slots_per_peer: u16,
     /// The endpoints at which external clients connect to receive direct reads; none by default.
     pub client_listen: Vec<ListenEndpoint>,
-    /// Registered memory for those clients. With an `shm` endpoint, half is for private pools.
+    /// Registered memory for direct reads. With an `shm` endpoint, half is reserved for per-client
+    /// pools.
     pub client_bytes: usize,
     /// Registered memory for direct reads to dynamically connected (DC) targets; 0 disables them.
     pub client_dc_bytes: usize,

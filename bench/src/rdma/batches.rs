@@ -11,10 +11,10 @@ use tenfour_report::units::ByteSize;
 
 const OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
 const BATCHES_IN_FLIGHT: usize = 2;
-/// The aims hold for this many objects per batch, compared with this many single GETs in flight.
-const AIM_CONDITIONS: (u16, usize) = (256, 16);
+/// The batch size, and the concurrency of single GETs, at which the CPU targets apply.
+const TARGET_CONDITIONS: (u16, usize) = (256, 16);
 /// Object size, and the highest acceptable ratio of server CPU time.
-const AIMS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
+const TARGET_CPU_RATIOS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
 
 /// Returns the registered memory that all batches in flight need.
 pub(super) fn buffer_bytes(arguments: &RdmaArguments) -> usize {
@@ -84,18 +84,18 @@ pub(super) fn compare(batch_rows: &[Row], single_rows: &[Row], batch: u16) -> Ve
     let per_object = |per_batch: f64| per_batch / f64::from(batch);
     let server_cpu_us = |row: &Row| row.us_per_op(row.measurement.cpu_seconds());
     let compare_row = |row: &Row| {
-        let candidates = single_rows.iter().filter(|single| {
-            (single.operation, single.size, &single.transport)
+        let candidates = single_rows.iter().filter(|single_row| {
+            (single_row.operation, single_row.size, &single_row.transport)
                 == (row.operation, row.size, &row.transport)
         });
-        let single = candidates.max_by_key(|single| single.concurrency)?;
-        let has_aim =
-            row.operation == Operation::Get && (batch, single.concurrency) == AIM_CONDITIONS;
-        let aim = AIMS
+        let single_row = candidates.max_by_key(|single_row| single_row.concurrency)?;
+        let has_target =
+            row.operation == Operation::Get && (batch, single_row.concurrency) == TARGET_CONDITIONS;
+        let aim = TARGET_CPU_RATIOS
             .iter()
-            .find(|(bytes, _)| has_aim && *bytes == row.size.0);
+            .find(|(bytes, _)| has_target && *bytes == row.size.0);
         let roles = row.measurement.server_cpu_by_role.keys();
-        let (batch_us, single_us) = (per_object(server_cpu_us(row)), server_cpu_us(single));
+        let (batch_us, single_us) = (per_object(server_cpu_us(row)), server_cpu_us(single_row));
         Some(Comparison {
             operation: row.operation.name(),
             object_bytes: row.size.0,
@@ -110,7 +110,7 @@ pub(super) fn compare(batch_rows: &[Row], single_rows: &[Row], batch: u16) -> Ve
             server_cpu_us_by_role: roles
                 .map(|role| (role.clone(), per_object(row.role_cpu_us(role))))
                 .collect(),
-            single_concurrency: single.concurrency,
+            single_concurrency: single_row.concurrency,
             single_server_cpu_us: single_us,
             ratio: (single_us > 0.0).then(|| batch_us / single_us),
             aim: aim.map(|(_, ratio)| *ratio),
@@ -120,7 +120,7 @@ pub(super) fn compare(batch_rows: &[Row], single_rows: &[Row], batch: u16) -> Ve
 }
 
 pub(super) fn print(comparisons: &[Comparison]) {
-    let Some(first) = comparisons.first() else {
+    let Some(first_comparison) = comparisons.first() else {
         return;
     };
     let format_row = |row: &Comparison| {
@@ -150,7 +150,7 @@ pub(super) fn print(comparisons: &[Comparison]) {
     };
     println!(
         "\n  batches of {}, {BATCHES_IN_FLIGHT} in flight:",
-        first.batch
+        first_comparison.batch
     );
     let header = [
         "batch",
@@ -171,8 +171,8 @@ pub(super) fn print(comparisons: &[Comparison]) {
         &comparisons.iter().map(format_row).collect::<Vec<_>>(),
     );
     println!(
-        "\n  p50: per batch. client … single: CPU µs per object; single is that of the servers for \
-         single requests with {} in flight.",
-        first.single_concurrency
+        "\n  p50: latency per batch. Columns 'client' to 'single': CPU µs per object. 'single' is \
+         the servers' CPU time for unbatched requests, with {} in flight.",
+        first_comparison.single_concurrency
     );
 }

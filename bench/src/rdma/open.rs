@@ -67,7 +67,7 @@ impl Reader {
 }
 
 /// A way to read the object, with one reader for each read in flight.
-struct Method {
+struct ReadMethod {
     name: String,
     readers: Vec<Reader>,
     is_local: bool,
@@ -85,7 +85,7 @@ struct Row {
 }
 
 /// The totals of one method over all rounds.
-struct Tally {
+struct MethodTotals {
     read_count: u64,
     seconds: f64,
     gateway_cpu_seconds: Option<f64>,
@@ -118,12 +118,12 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
     let http_workers = Transport::http(bucket.clone()).workers(in_flight);
     let to_reader = |worker| Reader::Http(Box::new(worker));
     let mut methods = vec![
-        Method {
+        ReadMethod {
             name: "memcpy".to_owned(),
             readers: vec![Reader::Memcpy(content.to_bytes(), Vec::new())],
             is_local: true,
         },
-        Method {
+        ReadMethod {
             name: "http, GET".to_owned(),
             readers: http_workers.into_iter().map(to_reader).collect(),
             is_local: false,
@@ -131,15 +131,15 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
     ];
     methods.extend(open_handles(gateway, in_flight).await?);
 
-    let slice = Duration::from_secs(arguments.seconds) / arguments.rounds;
-    let idle_start = gateway_cpu_seconds(gateway)?;
+    let round_duration = Duration::from_secs(arguments.seconds) / arguments.rounds;
+    let initial_cpu_seconds = gateway_cpu_seconds(gateway)?;
     let idle_duration = Duration::from_secs(arguments.seconds);
     tokio::time::sleep(idle_duration).await;
-    let idle_percent = (idle_start.zip(gateway_cpu_seconds(gateway)?))
+    let idle_percent = (initial_cpu_seconds.zip(gateway_cpu_seconds(gateway)?))
         .map(|(start, end)| (end - start) * 100.0 / idle_duration.as_secs_f64());
     let mut rows = Vec::new();
     for size in arguments.sizes {
-        let schedule = (arguments.rounds, slice);
+        let schedule = (arguments.rounds, round_duration);
         rows.extend(measure(gateway, &mut methods, (content, size.as_usize()), schedule).await?);
         eprintln!("ranges of {size}: done");
     }
@@ -154,7 +154,7 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
     Ok(())
 }
 
-async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<Method>> {
+async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<ReadMethod>> {
     let mut methods = Vec::new();
     for endpoint in &gateway.rdma_endpoints {
         let credentials = &gateway.credentials;
@@ -170,24 +170,34 @@ async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<Me
         };
         let (transport, options) = (endpoint.provider(), OpenOptions::default());
         let open = || client.open(gateway.bucket_name(), KEY, &options);
-        let (by_request, one_sided) = (open().await?, open().await?);
-        let copier = |handle: &ObjectHandle| Reader::Copy(handle.clone(), Vec::new());
+        let (request_handle, one_sided_handle) = (open().await?, open().await?);
+        let new_copy_reader = |handle: &ObjectHandle| Reader::Copy(handle.clone(), Vec::new());
         let mut add_method = |name: &str, readers, is_local| {
-            methods.push(Method {
+            methods.push(ReadMethod {
                 name: format!("{transport}, {name}"),
                 readers,
                 is_local,
             });
         };
-        let readers = (0..in_flight).map(|_| copier(&by_request)).collect();
-        add_method(by_request.mode().name(), readers, false);
-        match one_sided.load().await {
-            Ok(()) if one_sided.mode() == ReadMode::Mapped => {
-                add_method("one-sided copy", vec![copier(&one_sided)], true);
-                let viewer = Reader::View(one_sided, Bytes::new());
-                add_method("one-sided view", vec![viewer], true);
+        let readers = (0..in_flight)
+            .map(|_| new_copy_reader(&request_handle))
+            .collect();
+        add_method(request_handle.mode().name(), readers, false);
+        match one_sided_handle.load().await {
+            Ok(()) if one_sided_handle.mode() == ReadMode::Mapped => {
+                add_method(
+                    "one-sided copy",
+                    vec![new_copy_reader(&one_sided_handle)],
+                    true,
+                );
+                let view_reader = Reader::View(one_sided_handle, Bytes::new());
+                add_method("one-sided view", vec![view_reader], true);
             }
-            Ok(()) => add_method("one-sided READ", vec![copier(&one_sided)], false),
+            Ok(()) => add_method(
+                "one-sided READ",
+                vec![new_copy_reader(&one_sided_handle)],
+                false,
+            ),
             Err(error) => eprintln!("{endpoint}: {error}"),
         }
     }
@@ -208,13 +218,13 @@ fn gateway_cpu_seconds(gateway: &BenchGateway) -> Result<Option<f64>> {
 
 async fn measure(
     gateway: &BenchGateway,
-    methods: &mut [Method],
+    methods: &mut [ReadMethod],
     (content, length): (Pattern, usize),
-    (rounds, slice): (u32, Duration),
+    (rounds, round_duration): (u32, Duration),
 ) -> Result<Vec<Row>> {
     let last_offset = content.len() - length as u64;
-    let mut tallies = Vec::new();
-    for Method { name, readers, .. } in &mut *methods {
+    let mut method_totals = Vec::new();
+    for ReadMethod { name, readers, .. } in &mut *methods {
         for _ in 0..VERIFIED_READS {
             let offset = rand::random_range(0..=last_offset);
             let data = readers[0].read(offset, length).await?;
@@ -223,7 +233,7 @@ async fn measure(
                 "{name}: the data at offset {offset} does not match the data stored"
             );
         }
-        tallies.push(Tally {
+        method_totals.push(MethodTotals {
             read_count: 0,
             seconds: 0.0,
             gateway_cpu_seconds: None,
@@ -231,48 +241,53 @@ async fn measure(
         });
     }
     for round in 0..u64::from(rounds) {
-        for (method, tally) in methods.iter_mut().zip(&mut tallies) {
+        for (method, totals) in methods.iter_mut().zip(&mut method_totals) {
             let reads_per_sample = if method.is_local {
                 COPIES_PER_SAMPLE
             } else {
                 1
             };
             let (cpu_start, started_at) = (gateway_cpu_seconds(gateway)?, Instant::now());
-            let loops = (round << 32..)
+            let read_loops = (round << 32..)
                 .zip(&mut method.readers)
                 .map(|(seed, reader)| {
                     let ranges = (StdRng::seed_from_u64(seed), last_offset, length);
-                    read_until(reader, ranges, reads_per_sample, started_at + slice)
+                    read_until(
+                        reader,
+                        ranges,
+                        reads_per_sample,
+                        started_at + round_duration,
+                    )
                 });
-            let histograms = try_join_all(loops).await?;
-            tally.seconds += started_at.elapsed().as_secs_f64();
+            let histograms = try_join_all(read_loops).await?;
+            totals.seconds += started_at.elapsed().as_secs_f64();
             if let Some((start, end)) = cpu_start.zip(gateway_cpu_seconds(gateway)?) {
-                *tally.gateway_cpu_seconds.get_or_insert(0.0) += end - start;
+                *totals.gateway_cpu_seconds.get_or_insert(0.0) += end - start;
             }
             for histogram in histograms {
-                tally.read_count += histogram.len() * reads_per_sample;
-                tally.latency_ns.add(histogram)?;
+                totals.read_count += histogram.len() * reads_per_sample;
+                totals.latency_ns.add(histogram)?;
             }
         }
     }
-    let to_row = |(method, tally): (&Method, Tally)| Row {
+    let to_row = |(method, totals): (&ReadMethod, MethodTotals)| Row {
         method: method.name.clone(),
         range_bytes: length as u64,
         in_flight: method.readers.len(),
-        reads_per_second: tally.read_count as f64 / tally.seconds,
-        p50_us: tally.latency_ns.value_at_quantile(0.5) as f64 / 1e3,
-        p99_us: tally.latency_ns.value_at_quantile(0.99) as f64 / 1e3,
-        gateway_cpu_percent: tally
+        reads_per_second: totals.read_count as f64 / totals.seconds,
+        p50_us: totals.latency_ns.value_at_quantile(0.5) as f64 / 1e3,
+        p99_us: totals.latency_ns.value_at_quantile(0.99) as f64 / 1e3,
+        gateway_cpu_percent: totals
             .gateway_cpu_seconds
-            .map(|cpu| cpu * 100.0 / tally.seconds),
+            .map(|cpu| cpu * 100.0 / totals.seconds),
     };
-    Ok(methods.iter().zip(tallies).map(to_row).collect())
+    Ok(methods.iter().zip(method_totals).map(to_row).collect())
 }
 
 /// Returns the latencies of the sampled reads.
 async fn read_until(
     reader: &mut Reader,
-    (mut random, last_offset, length): (StdRng, u64, usize),
+    (mut rng, last_offset, length): (StdRng, u64, usize),
     reads_per_sample: u64,
     deadline: Instant,
 ) -> Result<Histogram<u64>> {
@@ -281,11 +296,11 @@ async fn read_until(
         for _ in 1..reads_per_sample {
             black_box(
                 reader
-                    .read(random.random_range(0..=last_offset), length)
+                    .read(rng.random_range(0..=last_offset), length)
                     .await?,
             );
         }
-        let (offset, started_at) = (random.random_range(0..=last_offset), Instant::now());
+        let (offset, started_at) = (rng.random_range(0..=last_offset), Instant::now());
         black_box(reader.read(offset, length).await?);
         let latency = started_at.elapsed();
         latency_ns.record(latency.as_nanos() as u64)?;
@@ -329,9 +344,9 @@ fn print(rows: &[Row], object_size: ByteSize, idle_percent: Option<f64>) {
     table::print(&header, &cells);
     println!(
         "\nRandom ranges of an object of {object_size}. Gateway CPU when idle: {} %.\nTarget for \
-         4KiB on an RDMA card: 5 µs. The shm rows measure shared memory, not a card.\nAims for \
-         one-sided reads over shm: 4KiB in at most 4 times the time of memcpy, at 50 times the \
-         rate of http;\nlarge ranges in at most 2.2 times; the gateway's CPU as when idle.",
+         4KiB on an RDMA NIC: 5 µs. The shm rows measure shared memory, not a NIC.\nTargets for \
+         one-sided reads over shm: for 4KiB, time / memcpy ≤ 4 and rate / http ≥ 50;\nfor large \
+         ranges, time / memcpy ≤ 2.2; gateway CPU no higher than when idle.",
         format_percent(idle_percent)
     );
 }

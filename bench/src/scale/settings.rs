@@ -2,7 +2,7 @@
 //! users and buckets grows.
 //!
 //! A real metadata replica runs in this process, together with a gateway's metadata client and
-//! caches. Each reported time is the CPU time of both sides combined.
+//! caches. Each reported time is the combined CPU time of the replica and the client.
 
 use super::ScaleRun;
 use super::growth::{GrowthLimit, Measurement};

@@ -57,9 +57,9 @@ impl Checkpoint {
         let mut parts_saved = 0;
         for (_, content) in self.parts(rank) {
             worker.prepare(content).await?;
-            let started = Instant::now();
+            let started_at = Instant::now();
             worker.put_part(&mut upload).await?;
-            stats.record(started.elapsed(), content.len())?;
+            stats.record(started_at.elapsed(), content.len())?;
             parts_saved += 1;
             if is_past(deadline) {
                 break;
@@ -83,14 +83,14 @@ impl Checkpoint {
             if is_past(deadline) {
                 break;
             }
-            let started = Instant::now();
+            let started_at = Instant::now();
             let data = worker.read(&key, Some(offset), content.len()).await?;
             ensure!(
                 content.matches(0, data),
                 "{key} does not match the saved data in the {} bytes at offset {offset}",
                 data.len()
             );
-            stats.record(started.elapsed(), content.len())?;
+            stats.record(started_at.elapsed(), content.len())?;
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ impl Workload {
     }
 }
 
-/// An endpoint for S3 over RDMA, or `None` for HTTP.
+/// The RDMA endpoint that a workload uses, or `None` for HTTP.
 type Route = Option<Endpoint>;
 
 impl TrainArguments {
@@ -330,7 +330,7 @@ impl Bench<'_> {
         let training = loader::train(&self.data_set, plan, workers);
         let (training_result, cost) = Cost::measure(&self.gateway.processes, training).await?;
         let hits_after = self.cache_hits().await?;
-        let hits = hits_before
+        let cache_hits = hits_before
             .zip(hits_after)
             .map(|(hits_before, hits_after)| hits_after.saturating_sub(hits_before));
         Ok(Row {
@@ -341,7 +341,7 @@ impl Bench<'_> {
             latency: training_result.stats,
             cost,
             gpu_idle_time: (step_time > Duration::ZERO).then_some(training_result.gpu_idle_time),
-            cache_hits: hits.filter(|_| workload != Workload::Shards),
+            cache_hits: cache_hits.filter(|_| workload != Workload::Shards),
             tenant_stats: Vec::new(),
         })
     }

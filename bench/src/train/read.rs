@@ -23,10 +23,10 @@ pub(super) async fn read_images(
         Object::Image(number) => Some((data_set.key(*image), data_set.image_content(number))),
         Object::Shard(_) => None,
     });
-    let (objects, started): (Vec<_>, _) = (objects.collect(), Instant::now());
+    let (objects, started_at): (Vec<_>, _) = (objects.collect(), Instant::now());
     worker.batch(Operation::Get, &objects).await?;
     let bytes = objects.iter().map(|(_, content)| content.len()).sum();
-    stats.record(started.elapsed(), bytes)
+    stats.record(started_at.elapsed(), bytes)
 }
 
 /// The read position in an object of the data set.
@@ -62,23 +62,23 @@ impl<'a> ObjectCursor<'a> {
         worker: &mut Worker,
         stats: &mut RequestStats,
     ) -> Result<Option<u64>> {
-        let remaining = self.data_set.object_size(self.object) - self.position;
-        if remaining == 0 {
+        let remaining_bytes = self.data_set.object_size(self.object) - self.position;
+        if remaining_bytes == 0 {
             return Ok(None);
         }
         let key = &self.key;
-        let started = Instant::now();
+        let started_at = Instant::now();
         let (bytes, completed_images) = match self.object {
             Object::Image(number) => {
-                let data = worker.read(key, None, remaining).await?;
+                let data = worker.read(key, None, remaining_bytes).await?;
                 ensure!(
                     self.data_set.image_content(number).matches(0, data),
                     "{key} was read back with different data than was written"
                 );
-                (remaining, 1)
+                (remaining_bytes, 1)
             }
             Object::Shard(_) => {
-                let bytes = remaining.min(RANGE_BYTES);
+                let bytes = remaining_bytes.min(RANGE_BYTES);
                 let data = worker.read(key, Some(self.position), bytes).await?;
                 (
                     bytes,
@@ -86,7 +86,7 @@ impl<'a> ObjectCursor<'a> {
                 )
             }
         };
-        stats.record(started.elapsed(), bytes)?;
+        stats.record(started_at.elapsed(), bytes)?;
         self.position += bytes;
         Ok(Some(completed_images))
     }

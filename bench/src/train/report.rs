@@ -102,20 +102,20 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
          all requests for tenants.\n  p50, p99: per request; for tenants, image GETs of the \
          tenant with the highest p99. CPU: per operation."
     );
-    for batches in rows.iter().filter(|row| row.workload == Workload::Batches) {
+    for batch_row in rows.iter().filter(|row| row.workload == Workload::Batches) {
         let cpu_ms = |row: &Row| row.ms_per_op(row.cost.total_server_cpu_seconds());
         let is_baseline =
-            |row: &&Row| row.workload == Workload::Images && row.transport == batches.transport;
-        if let Some(images) = rows
+            |row: &&Row| row.workload == Workload::Images && row.transport == batch_row.transport;
+        if let Some(single_get_row) = rows
             .iter()
             .find(is_baseline)
             .filter(|row| cpu_ms(row) > 0.0)
         {
             println!(
-                "  Over {}, batches take {:.2} times the servers' CPU of single GETs. The aim is at most 0.5, \
+                "  Over {}, batches use {:.2} times as much server CPU as single GETs. The target is at most 0.5, \
                  with --batch 256 --workers 16 and no cache.",
-                batches.transport,
-                cpu_ms(batches) / cpu_ms(images)
+                batch_row.transport,
+                cpu_ms(batch_row) / cpu_ms(single_get_row)
             );
         }
     }

@@ -26,8 +26,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub enum ImportCommand {
     /// Start copying a bucket. Clients can use it here as soon as this command returns.
     ///
-    /// Run it again to change the pace of a running import or, once the copy is done, to retry
-    /// failed keys and copy what the source has received since.
+    /// Run it again to change the rate limits of a running import or, once the copy is done, to
+    /// retry failed keys and copy what the source has received since.
     Start(Box<StartArguments>),
     /// Show the progress of imports.
     Status {
@@ -49,7 +49,7 @@ pub enum ImportCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Verify that everything has arrived, and cut the link to the source.
+    /// Verify that everything has been copied, and detach the bucket from its source.
     Finish {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]
@@ -57,7 +57,7 @@ pub enum ImportCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Cut the link to the source now. What has arrived stays; the rest disappears from the bucket.
+    /// Detach the bucket from its source now. Copied objects stay; all others disappear from it.
     Cancel {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]
@@ -74,7 +74,7 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
     match command {
         ImportCommand::Iam(arguments) => iam::run(session, arguments).await,
         ImportCommand::Start(arguments) => start::run(session, *arguments).await,
-        ImportCommand::Status { bucket, wait } => status(session, bucket.as_ref(), wait).await,
+        ImportCommand::Status { bucket, wait } => show_status(session, bucket.as_ref(), wait).await,
         ImportCommand::Verify {
             bucket,
             read_data,
@@ -112,7 +112,7 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
                 .await?;
             outln!(
                 session,
-                "cancelled the import into {bucket}; the objects that have arrived stay"
+                "cancelled the import into {bucket}; the objects already copied are kept"
             );
             Ok(())
         }
@@ -128,7 +128,11 @@ async fn find_import(gateway: &Gateway, name: &BucketName) -> Result<Import> {
     import.with_context(|| format!("the bucket {name} is not being imported"))
 }
 
-async fn status(session: &Session, bucket: Option<&BucketName>, should_wait: bool) -> Result<()> {
+async fn show_status(
+    session: &Session,
+    bucket: Option<&BucketName>,
+    should_wait: bool,
+) -> Result<()> {
     let metadata = session.metadata().await?;
     let imports = loop {
         metadata.refresh_config().await?;
@@ -232,7 +236,7 @@ async fn finish(session: &Session, import: &Import) -> Result<()> {
     let comparison = verify(session, import, false).await?;
     if !comparison.is_complete() {
         bail!(
-            "the import into {bucket} is incomplete: run `tenfour import start` again to copy the rest, or `tenfour import cancel` to do without it"
+            "the import into {bucket} is incomplete: run `tenfour import start` again to copy the rest, or `tenfour import cancel` to keep only what has been copied"
         );
     }
     import.end().await?;

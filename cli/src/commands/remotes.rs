@@ -116,7 +116,7 @@ async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
 
 async fn list(session: &Session) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
-    let (mut rows, mut entries) = (Vec::new(), Vec::new());
+    let (mut rows, mut json_entries) = (Vec::new(), Vec::new());
     for remote in Remote::list(&config) {
         let buckets: Vec<String> = remote
             .linked_buckets(&config)
@@ -129,7 +129,7 @@ async fn list(session: &Session) -> Result<()> {
             access_key,
             ..
         } = remote.endpoint;
-        entries.push(json!({ "name": remote.name, "url": url, "region": region, "access_key": access_key, "buckets": buckets }));
+        json_entries.push(json!({ "name": remote.name, "url": url, "region": region, "access_key": access_key, "buckets": buckets }));
         rows.push(vec![
             remote.name,
             url,
@@ -139,7 +139,7 @@ async fn list(session: &Session) -> Result<()> {
         ]);
     }
     session.table(&["NAME", "URL", "REGION", "ACCESS KEY", "BUCKETS"], &rows);
-    session.set_result(json!({ "remotes": entries }));
+    session.set_result(json!({ "remotes": json_entries }));
     Ok(())
 }
 

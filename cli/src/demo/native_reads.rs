@@ -47,7 +47,10 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
     let started_at = Instant::now();
     let (buffer, batch) = client.get_many(bucket, &items, buffer).await;
     let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
-    let (batch, buffer) = (batch?, buffer.context("the batch's buffer was lost")?);
+    let (batch, buffer) = (
+        batch?,
+        buffer.context("get_many did not return its buffer")?,
+    );
     for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
         let read = result.with_context(|| format!("object {:?}", item.key))?;
         ensure!(
@@ -67,15 +70,15 @@ async fn read_ranges(client: &Client, bucket: &str, object: &StoredObject) -> Re
     let options = OpenOptions::default();
     let handle = client.open(bucket, &object.key, &options).await?;
     handle.load().await?;
-    let (mut range, mut durations) = (vec![0; RANGE_BYTES], Vec::new());
+    let (mut range_buffer, mut durations) = (vec![0; RANGE_BYTES], Vec::new());
     for index in 0..RANGE_COUNT {
         let offset =
             index * (handle.size() / RANGE_BYTES as u64) / RANGE_COUNT * RANGE_BYTES as u64;
         let started_at = Instant::now();
-        let length = handle.read_at(offset, &mut range).await?;
+        let length = handle.read_at(offset, &mut range_buffer).await?;
         durations.push(started_at.elapsed());
         ensure!(
-            length == RANGE_BYTES && pattern.matches(offset, &range),
+            length == RANGE_BYTES && pattern.matches(offset, &range_buffer),
             "object {:?} differs from what was stored at offset {offset}",
             object.key
         );

@@ -1,4 +1,4 @@
-//! Imports the users of a real MinIO, and compares what their keys may do on both sides.
+//! Imports the users of a real MinIO, and compares their permissions in MinIO and in tenfour.
 
 use crate::common::{TestCluster, TestDirectory, python_tool, tenfour_binary};
 use crate::minio::Minio;
@@ -16,7 +16,7 @@ fn statement(effect: &str, actions: &[&str], resource: &str) -> Value {
 }
 
 /// Runs `mc admin` with the words of `line`. `SECRET` stands for the secret key.
-fn admin(minio: &Minio, line: &str) {
+fn run_mc_admin(minio: &Minio, line: &str) {
     let words = line
         .split(' ')
         .map(|word| if word == "SECRET" { SECRET_KEY } else { word });
@@ -57,7 +57,7 @@ fn create_policies(minio: &Minio) {
     ] {
         let document = json!({ "Version": "2012-10-17", "Statement": statements });
         std::fs::write(minio.path().join(name), document.to_string()).expect("a policy file");
-        admin(minio, &format!("policy create minio {name} {name}"));
+        run_mc_admin(minio, &format!("policy create minio {name} {name}"));
     }
 }
 
@@ -91,9 +91,9 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         ("root-limited", "minio-root --policy logs"),
     ];
     for (name, policies) in users {
-        admin(minio, &format!("user add minio {name} SECRET"));
+        run_mc_admin(minio, &format!("user add minio {name} SECRET"));
         if !policies.is_empty() {
-            admin(
+            run_mc_admin(
                 minio,
                 &format!("policy attach minio {policies} --user {name}"),
             );
@@ -101,7 +101,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
     }
     for (key, options) in accounts {
         let credentials = format!("--access-key {key} --secret-key SECRET");
-        admin(
+        run_mc_admin(
             minio,
             &format!("user svcacct add minio {options} {credentials}"),
         );
@@ -114,7 +114,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         "user disable minio retired",
         "user svcacct disable minio reader-off",
     ] {
-        admin(minio, line);
+        run_mc_admin(minio, line);
     }
     let user_keys = users.map(|(key, _)| key).into_iter();
     user_keys.chain(accounts.map(|(key, _)| key)).collect()
@@ -141,7 +141,7 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
     };
     create_policies(&minio);
     let access_keys = create_identities(&minio);
-    admin(&minio, "cluster iam export minio");
+    run_mc_admin(&minio, "cluster iam export minio");
     let export = minio.path().join("minio-iam-info.zip");
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
 
@@ -154,7 +154,7 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
 
     // MinIO orders the lists of each export differently.
     std::fs::remove_file(&export).expect("failed to remove the export");
-    admin(&minio, "cluster iam export minio");
+    run_mc_admin(&minio, "cluster iam export minio");
     let (succeeded, second_run) = import(&cluster, &export, &["--root-user", Minio::ACCESS_KEY]);
     assert!(succeeded && second_run["created"] == 2, "{second_run:#}");
     assert_eq!(second_run["unchanged"], first_run["created"]);

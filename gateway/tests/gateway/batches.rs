@@ -88,7 +88,10 @@ impl Fixture {
     }
 }
 
-fn objects(prefix: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<(String, Vec<u8>)> {
+fn generate_objects(
+    prefix: &str,
+    sizes: impl IntoIterator<Item = usize>,
+) -> Vec<(String, Vec<u8>)> {
     let object = |(number, size)| (format!("{prefix}/{number}"), pattern(number as u64, size));
     sizes.into_iter().enumerate().map(object).collect()
 }
@@ -118,14 +121,14 @@ async fn read(
 ) -> (Vec<Result<Vec<u8>, String>>, u64) {
     let buffer = client.buffer(capacity).await.unwrap();
     let (buffer, result) = client.get_many("bucket", items, buffer).await;
-    let (buffer, got) = (buffer.unwrap(), result.unwrap());
-    let results = got.items.into_iter().map(|result| match result {
+    let (buffer, batch) = (buffer.unwrap(), result.unwrap());
+    let results = batch.items.into_iter().map(|result| match result {
         Ok(item) => Ok(buffer[item.span()].to_vec()),
         Err(error) => Err(error
             .code()
             .map_or_else(|| error.to_string(), str::to_owned)),
     });
-    (results.collect(), got.missing_bytes)
+    (results.collect(), batch.missing_bytes)
 }
 
 async fn assert_reads_back(client: &Client, objects: &[(String, Vec<u8>)]) {
@@ -133,11 +136,14 @@ async fn assert_reads_back(client: &Client, objects: &[(String, Vec<u8>)]) {
     let total_bytes: usize = objects.iter().map(|(_, bytes)| bytes.len()).sum();
     let (results, _) = read(client, &items, total_bytes.max(1)).await;
     for ((key, bytes), result) in objects.iter().zip(results) {
-        assert!(result.unwrap() == *bytes, "{key} has other data");
+        assert!(
+            result.unwrap() == *bytes,
+            "{key} was read back with different data"
+        );
     }
 }
 
-fn failed(code: &str) -> Result<Vec<u8>, String> {
+fn item_error(code: &str) -> Result<Vec<u8>, String> {
     Err(code.to_owned())
 }
 
@@ -154,7 +160,7 @@ async fn every_transport_gives_each_item_its_own_result() {
     ];
     for (number, client) in clients.iter().enumerate() {
         let sizes = [4096, 0, 100_000, 1, 700_000, 256 << 10, 17 << 20, 5000];
-        let objects = objects(&format!("mixed-{number}"), sizes);
+        let objects = generate_objects(&format!("mixed-{number}"), sizes);
         store(client, &objects, &PutOptions::default()).await;
         assert_reads_back(client, &objects).await;
 
@@ -171,13 +177,13 @@ async fn every_transport_gives_each_item_its_own_result() {
         ];
         let expected = vec![
             Ok(objects[2].1[10..20].to_vec()),
-            failed("NoSuchKey"),
-            failed(BUFFER_TOO_SMALL),
+            item_error("NoSuchKey"),
+            item_error(BUFFER_TOO_SMALL),
             Ok(objects[6].1[(17 << 20) - 7..].to_vec()),
-            failed("InvalidRange"),
-            failed("KeyTooLongError"),
+            item_error("InvalidRange"),
+            item_error("KeyTooLongError"),
             Ok(objects[0].1.clone()),
-            failed(BUFFER_TOO_SMALL),
+            item_error(BUFFER_TOO_SMALL),
         ];
         assert_eq!(
             read(client, &items, 5000).await,
@@ -205,7 +211,7 @@ async fn every_transport_gives_each_item_its_own_result() {
 async fn full_batch_shares_stripes_and_fetches() {
     let fixture = Fixture::start().await;
     let client = fixture.server.client(Provider::Shm, ROOT).await;
-    let objects = objects(&"long-prefix".repeat(80), [1000; BATCH_ITEMS_MAX]);
+    let objects = generate_objects(&"long-prefix".repeat(80), [1000; BATCH_ITEMS_MAX]);
     store(&client, &objects, &PutOptions::default()).await;
     let stripe_count = fixture.cluster.stripes().await.len();
     assert!(
@@ -237,7 +243,7 @@ async fn full_batch_shares_stripes_and_fetches() {
 async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
     let mut fixture = Fixture::start().await;
     let client = fixture.server.client(Provider::Shm, ROOT).await;
-    let objects = objects("faults", (0..120).map(|number| 1000 + number * 900));
+    let objects = generate_objects("faults", (0..120).map(|number| 1000 + number * 900));
     store(&client, &objects, &PutOptions::default()).await;
     fixture.cluster.stop_node(0).await;
     let disks = &fixture.cluster.disks;
@@ -274,7 +280,7 @@ async fn each_key_is_authorized_and_audited() {
     let fixture = Fixture::start().await;
     fixture.add_reader().await;
     let root = fixture.server.client(Provider::Shm, ROOT).await;
-    let tagged = PutOptions {
+    let tagging_options = PutOptions {
         headers: Headers(vec![("x-amz-tagging".to_owned(), "shared=yes".to_owned())]),
         ..PutOptions::default()
     };
@@ -284,14 +290,19 @@ async fn each_key_is_authorized_and_audited() {
         &PutOptions::default(),
     )
     .await;
-    store(&root, &[("closed/b".to_owned(), b"b".to_vec())], &tagged).await;
+    store(
+        &root,
+        &[("closed/b".to_owned(), b"b".to_vec())],
+        &tagging_options,
+    )
+    .await;
     fixture.allow_reads("open/*", None).await;
 
     let reader = fixture.server.client(Provider::Shm, READER).await;
     let mut items = ["open/a", "closed/b", "open/missing", "closed/b"].map(GetItem::new);
     // The error for this range would reveal the object's size.
     items[3].range = Range::From(100, None);
-    let denied = || failed("AccessDenied");
+    let denied = || item_error("AccessDenied");
     assert_eq!(
         read(&reader, &items, 100).await.0,
         [Ok(b"a".to_vec()), denied(), denied(), denied()]
@@ -326,7 +337,7 @@ async fn each_key_is_authorized_and_audited() {
         denied(),
         Ok(b"b".to_vec()),
         denied(),
-        failed("InvalidRange"),
+        item_error("InvalidRange"),
     ];
     assert_eq!(read(&reader, &items, 100).await.0, expected);
 }
@@ -337,7 +348,7 @@ async fn customer_key_applies_to_every_item() {
     let mut config = fixture.server.config(Provider::Tcp, ROOT);
     config.customer_key = Some(CustomerKey([7; 32]));
     let client = Client::connect(config).await.unwrap();
-    let objects = objects("secret", [10, 70_000, 300_000]);
+    let objects = generate_objects("secret", [10, 70_000, 300_000]);
     store(&client, &objects, &PutOptions::default()).await;
     assert_reads_back(&client, &objects).await;
     let keyless_client = fixture.server.client(Provider::Shm, ROOT).await;

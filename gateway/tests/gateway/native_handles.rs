@@ -22,7 +22,7 @@ use tokio::time::sleep;
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("alice", "alice-secret");
 const MIB: usize = 1 << 20;
-/// How to open a handle that reads in each mode.
+/// Provider, whether one-sided reads are requested, and the resulting read mode.
 const MODES: [(Provider, bool, ReadMode); 4] = [
     (Provider::Shm, true, ReadMode::Mapped),
     (Provider::Tcp, true, ReadMode::RdmaRead),
@@ -188,12 +188,12 @@ async fn handles_keep_their_version_until_they_are_closed() {
             && fixture.counter(|counters| &counters.open_loaded_bytes) == 0
     })
     .await;
-    let release = async {
+    let wait_for_release = async {
         while !fixture.cluster.stripes().await.is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), release)
+    tokio::time::timeout(Duration::from_secs(60), wait_for_release)
         .await
         .unwrap();
     assert!(view == content[7..MIB]);
@@ -223,12 +223,12 @@ async fn handles_follow_repacked_objects() {
         moved_count += fixture.gateway.repack(group).await.unwrap();
     }
     assert!(moved_count > 0);
-    let release = async {
+    let wait_for_release = async {
         while fixture.cluster.stripes().await.len() > contents.len() - moved_count / 2 {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), release)
+    tokio::time::timeout(Duration::from_secs(60), wait_for_release)
         .await
         .expect("open handles must not keep the old stripes");
     fixture.cluster.stop_metadata().await;
@@ -238,7 +238,7 @@ async fn handles_follow_repacked_objects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handles_end_within_a_second_of_their_right() {
+async fn handles_are_revoked_within_a_second_of_losing_permission() {
     let fixture = Fixture::start(HandleLimits::default()).await;
     let content = fixture.store("kept", 1, 5000).await;
     fixture.store("revoked", 2, 5000).await;
@@ -257,7 +257,8 @@ async fn handles_end_within_a_second_of_their_right() {
     assert_eq!(kept_handle.mode(), ReadMode::RdmaRead);
     assert_reads(&kept_handle, &content).await;
 
-    // A tag is not part of the configuration.
+    // A tag change must also revoke handles, although it leaves the cluster configuration
+    // unchanged.
     let tagging = |value| {
         format!(
             "<Tagging><TagSet><Tag><Key>shared</Key><Value>{value}</Value></Tag></TagSet></Tagging>"
@@ -373,7 +374,7 @@ async fn other_transports_read_the_same_version_by_requests() {
     assert_eq!(handle.mode(), ReadMode::Request);
     assert_reads(&handle, &content).await;
 
-    // A selector must not turn into a delete of the object.
+    // A delete with a handle subresource must be rejected, not treated as a delete of the object.
     for resource in ["bucket?handle=1", "bucket?open"] {
         let result = client
             .delete_object(resource, "key", &Precondition::None)

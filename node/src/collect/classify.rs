@@ -2,7 +2,7 @@
 //!
 //! Invariant: a copy is tombstoned only on the basis of a map fetched after the stripe rows. That
 //! newer map is safe to use with every row, for two reasons. The map shows a slot's move as
-//! complete only after every metadata group has committed the move. And a row written under an
+//! complete only after every metadata group has committed the move. Also, a row written under an
 //! older map records each shard's actual disk, as a placement override.
 
 use super::{CollectError, Worker};

@@ -4,9 +4,9 @@
 //!
 //! - A copy of a stripe that has no row and never will. Either the object was deleted or replaced
 //!   and has no readers left, or it was never committed.
-//! - A surplus copy of a shard that, according to its row, is on another disk. Hedged writes,
-//!   completed slot moves, and repair that returns a shard to its home (its slot's disk) leave such
-//!   copies.
+//! - A surplus copy of a shard that, according to its row, is on another disk. Such copies are left
+//!   by hedged writes, by completed slot moves, and by repairs that return a shard to its home (its
+//!   slot's disk).
 //!
 //! Only the metadata ([`StripeState`] and the map) decides what is garbage, never a clock.
 //!
@@ -120,7 +120,7 @@ enum CollectError {
     #[error("failed to access the disk's directory: {0}")]
     Directory(#[from] std::io::Error),
     #[error("the garbage collection task for a disk panicked or was cancelled: {0}")]
-    Sweep(#[from] JoinError),
+    SweepTask(#[from] JoinError),
 }
 
 /// The disks that a round sweeps: those that were open when the round started, except any whose
@@ -181,7 +181,7 @@ impl Worker {
         }
         let mut round_stats = RoundStats::default();
         let mut last_error = None;
-        // Sweep disks one at a time. A failed or hung disk does not block the others.
+        // Sweep the disks one at a time. A failed or hung disk does not block the others.
         for (disk_id, store) in disks.iter().filter(|(_, store)| store.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
             let mut sweep = BackgroundTask::spawn(

@@ -7,8 +7,8 @@
 //! Each disk therefore stores a *metadata incarnation*: the random id ([`StateMark`]) of the
 //! metadata state that the disk first saw, and each metadata group's applied log index. If the mark
 //! differs or an applied index has gone backwards, garbage collection on the disk is suspended. It
-//! resumes when an operator confirms that the new state covers all shards. The confirmation assigns
-//! a new mark, so the confirmation does not cover a later rollback.
+//! resumes when an operator confirms that the new state covers all shards. Confirming assigns a new
+//! mark, so a later rollback is detected again.
 //!
 //! Invariant: a state that was once distrusted does not become trusted merely because its log
 //! indexes catch up.
@@ -31,8 +31,8 @@ pub(crate) async fn find_disk_unknown_to_metadata(
     disks: &OpenDisks,
     metadata: &Metadata,
 ) -> Result<Option<DiskId>, MetadataError> {
-    // Bypass the cached map. If it dates from before the reinitialisation, its epoch is higher than
-    // that of any map from the new service, so it would never be replaced.
+    // Bypass the cached map. A map cached before the reinitialisation has a higher epoch than any
+    // map from the new service, so a refresh would never replace it.
     let map = match metadata
         .cluster_query(ClusterQuery::Map {
             known_epoch: Epoch(0),

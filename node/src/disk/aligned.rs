@@ -34,7 +34,7 @@ impl AlignedBuffer {
 impl Deref for AlignedBuffer {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: `ptr` is this buffer's own zero-initialised allocation of that size, and the
+        // SAFETY: `start` is this buffer's own zero-initialised allocation of that size, and the
         // slice borrows `self`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.layout.size()) }
     }

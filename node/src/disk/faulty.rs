@@ -69,15 +69,15 @@ pub enum DiskOp {
 
 #[derive(Default)]
 struct State {
-    names: BTreeMap<String, u64>,
+    inodes_by_name: BTreeMap<String, u64>,
     durable_inodes_by_name: BTreeMap<String, u64>,
     files: BTreeMap<u64, FileContents>,
     next_inode: u64,
     is_dir_removed: bool,
     faults: Faults,
-    writes: u64,
+    write_count: u64,
     flush_count: u64,
-    reads: u64,
+    read_count: u64,
 }
 
 #[derive(Clone, Default)]
@@ -85,7 +85,7 @@ struct FileContents {
     durable: Vec<u8>,
     written: Vec<u8>,
     /// Offsets of blocks that were written and not flushed.
-    dirty: std::collections::BTreeSet<usize>,
+    dirty_offsets: std::collections::BTreeSet<usize>,
 }
 
 impl FaultyDisk {
@@ -105,12 +105,12 @@ impl FaultyDisk {
     /// Returns the numbers of writes and flushes so far.
     pub fn write_and_flush_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
-        (state.writes, state.flush_count)
+        (state.write_count, state.flush_count)
     }
 
     /// Returns the number of ranges read so far.
     pub fn read_count(&self) -> u64 {
-        self.state.lock().reads
+        self.state.lock().read_count
     }
 
     /// Returns a copy of this disk as a power cut would leave it. `seed` decides which unflushed
@@ -120,7 +120,7 @@ impl FaultyDisk {
         let mut rng_state = seed;
         let mut files = state.files.clone();
         for file in files.values_mut() {
-            for offset in std::mem::take(&mut file.dirty) {
+            for offset in std::mem::take(&mut file.dirty_offsets) {
                 // Use splitmix64, so that the same seed always gives the same result.
                 rng_state = rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
                 let random_bits =
@@ -131,10 +131,10 @@ impl FaultyDisk {
             }
             file.written.clone_from(&file.durable);
         }
-        let names = state.durable_inodes_by_name.clone();
-        let (next_inode, durable_inodes_by_name) = (state.next_inode, names.clone());
+        let inodes_by_name = state.durable_inodes_by_name.clone();
+        let (next_inode, durable_inodes_by_name) = (state.next_inode, inodes_by_name.clone());
         let new_state = State {
-            names,
+            inodes_by_name,
             durable_inodes_by_name,
             files,
             next_inode,
@@ -151,7 +151,7 @@ impl FaultyDisk {
     pub fn after_process_crash(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let new_state = State {
-            names: state.names.clone(),
+            inodes_by_name: state.inodes_by_name.clone(),
             durable_inodes_by_name: state.durable_inodes_by_name.clone(),
             files: state.files.clone(),
             next_inode: state.next_inode,
@@ -167,22 +167,22 @@ impl FaultyDisk {
     pub fn remove_dir(&self) {
         let mut state = self.state.lock();
         state.is_dir_removed = true;
-        state.names.clear();
+        state.inodes_by_name.clear();
     }
 
     /// Silently corrupts a file by applying `change` to its contents.
     pub fn corrupt(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
-        let inode = state.names.get(name).copied();
+        let inode = state.inodes_by_name.get(name).copied();
         if let Some(file) = inode.and_then(|inode| state.files.get_mut(&inode)) {
             change(&mut file.written);
             file.durable.clone_from(&file.written);
-            file.dirty.clear();
+            file.dirty_offsets.clear();
         }
     }
 
     pub fn file_names(&self) -> Vec<String> {
-        self.state.lock().names.keys().cloned().collect()
+        self.state.lock().inodes_by_name.keys().cloned().collect()
     }
 }
 
@@ -209,7 +209,8 @@ impl FileContents {
         if let Some(range) = self.written.get_mut(offset..end) {
             range.copy_from_slice(bytes);
         }
-        self.dirty.extend((offset..end).step_by(BLOCK_BYTES));
+        self.dirty_offsets
+            .extend((offset..end).step_by(BLOCK_BYTES));
     }
 }
 
@@ -222,7 +223,7 @@ impl State {
     }
 
     fn find_inode(&self, name: &str) -> io::Result<u64> {
-        self.names
+        self.inodes_by_name
             .get(name)
             .copied()
             .ok_or_else(|| ErrorKind::NotFound.into())
@@ -259,12 +260,12 @@ impl Disk for FaultyDisk {
         if state.is_dir_removed {
             return Err(ErrorKind::NotFound.into());
         }
-        if state.names.contains_key(name) {
+        if state.inodes_by_name.contains_key(name) {
             return Err(ErrorKind::AlreadyExists.into());
         }
         state.next_inode += 1;
         let inode = state.next_inode;
-        state.names.insert(name.to_owned(), inode);
+        state.inodes_by_name.insert(name.to_owned(), inode);
         state.files.insert(inode, FileContents::default());
         Ok(FaultyFile(inode))
     }
@@ -277,7 +278,7 @@ impl Disk for FaultyDisk {
         // A file system may make the new length durable at any time.
         file.written.truncate(length);
         file.durable.truncate(length);
-        file.dirty.retain(|offset| *offset < length);
+        file.dirty_offsets.retain(|offset| *offset < length);
         Ok(())
     }
     fn length(&self, file: &FaultyFile) -> io::Result<u64> {
@@ -297,19 +298,19 @@ impl Disk for FaultyDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state.lock();
         state.find_inode(name)?;
-        state.names.remove(name);
+        state.inodes_by_name.remove(name);
         Ok(())
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state.lock();
         let inode = state.find_inode(from)?;
-        state.names.remove(from);
-        state.names.insert(to.to_owned(), inode);
+        state.inodes_by_name.remove(from);
+        state.inodes_by_name.insert(to.to_owned(), inode);
         Ok(())
     }
     fn flush_dir(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.durable_inodes_by_name = state.names.clone();
+        state.durable_inodes_by_name = state.inodes_by_name.clone();
         Ok(())
     }
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
@@ -322,10 +323,10 @@ impl Disk for FaultyDisk {
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.state.lock();
         let used_bytes: u64 = state
-            .names
+            .inodes_by_name
             .values()
             .filter_map(|inode| state.files.get(inode))
-            .map(|f| f.written.len() as u64)
+            .map(|file| file.written.len() as u64)
             .sum();
         Ok(state
             .faults
@@ -360,7 +361,7 @@ impl Engine for FaultyDisk {
             return Err(ErrorKind::InvalidInput.into());
         }
         state.maybe_panic(DiskOp::Write);
-        state.writes += 1;
+        state.write_count += 1;
         if state.faults.writes_before_failure == Some(0) {
             return Err(eio());
         }
@@ -403,7 +404,7 @@ impl Engine for FaultyDisk {
         let mut state = self.state.lock();
         state.maybe_panic(DiskOp::Read);
         let state = &mut *state;
-        state.reads += reads.len() as u64;
+        state.read_count += reads.len() as u64;
         for read in reads {
             let file = state.files.get(&read.file.0);
             let start = read.offset as usize;
@@ -420,7 +421,7 @@ impl Engine for FaultyDisk {
                 *inode == read.file.0
                     && segment_number.is_some_and(|number: u32| number < *segment_count)
             };
-            if *remaining > 0 && state.names.iter().any(is_failing_segment) {
+            if *remaining > 0 && state.inodes_by_name.iter().any(is_failing_segment) {
                 *remaining -= 1;
                 is_unreadable = true;
             }
@@ -453,7 +454,7 @@ impl Engine for FaultyDisk {
         state.flush_count += 1;
         let should_fail = count_down_to_fault(&mut state.faults.flushes_before_failure);
         let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
-        let dirty_offsets = std::mem::take(&mut contents.dirty);
+        let dirty_offsets = std::mem::take(&mut contents.dirty_offsets);
         if should_fail {
             return Err(eio());
         }

@@ -28,18 +28,19 @@ impl ExportBuffer {
     /// Allocates at least `bytes` bytes.
     pub fn new(bytes: usize) -> io::Result<Self> {
         let bytes = bytes.max(1).next_multiple_of(PAGE_BYTES);
-        let create = || Mapping::create_with_transparent_huge_pages("tenfour-export", bytes);
+        let create_mapping =
+            || Mapping::create_with_transparent_huge_pages("tenfour-export", bytes);
         if is_planted(Bug::LoadedCopyReused) {
             static LAST_MAPPING: Mutex<Option<Arc<Mapping>>> = Mutex::new(None);
-            let reused = LAST_MAPPING.lock().take();
-            let mapping = match reused.filter(|mapping| mapping.bytes() >= bytes) {
+            let previous_mapping = LAST_MAPPING.lock().take();
+            let mapping = match previous_mapping.filter(|mapping| mapping.bytes() >= bytes) {
                 Some(mapping) => mapping,
-                None => Arc::new(create()?),
+                None => Arc::new(create_mapping()?),
             };
             *LAST_MAPPING.lock() = Some(mapping.clone());
             return Ok(Self(mapping));
         }
-        Ok(Self(Arc::new(create()?)))
+        Ok(Self(Arc::new(create_mapping()?)))
     }
 
     /// Makes the memory immutable, and usable for read grants on the connections of `pool`.

@@ -9,15 +9,15 @@ use std::sync::Arc;
 /// buffer's memory alive.
 pub struct BufferParts {
     /// Never dereferenced while it is shared, because the parts own its bytes.
-    whole: Arc<Buffer>,
+    whole_buffer: Arc<Buffer>,
     /// Start and end of each part that was handed out.
     taken_ranges: BTreeMap<usize, usize>,
 }
 
 impl BufferParts {
-    pub fn new(whole: Buffer) -> Self {
+    pub fn new(whole_buffer: Buffer) -> Self {
         Self {
-            whole: Arc::new(whole),
+            whole_buffer: Arc::new(whole_buffer),
             taken_ranges: BTreeMap::new(),
         }
     }
@@ -29,7 +29,7 @@ impl BufferParts {
         if range.is_empty() || preceding_part.is_some_and(|(_, end)| *end > range.start) {
             return None;
         }
-        let part = Buffer::from_part(self.whole.clone(), range.clone())?;
+        let part = Buffer::from_part(self.whole_buffer.clone(), range.clone())?;
         self.taken_ranges.insert(range.start, range.end);
         Some(part)
     }
@@ -37,7 +37,7 @@ impl BufferParts {
     /// Returns the whole buffer, or `None` if a part is still in use. In that case, the memory is
     /// released with the last part.
     pub fn join(self) -> Option<Buffer> {
-        Arc::into_inner(self.whole)
+        Arc::into_inner(self.whole_buffer)
     }
 }
 

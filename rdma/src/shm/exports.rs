@@ -1,6 +1,6 @@
 //! Passes an [`Export`] to the peer: its memfd travels over the connection's socket, attached to an
-//! 8-byte token. The sender then names the token in a message, by which time the descriptor has
-//! arrived.
+//! 8-byte token. The sender then refers to the token in a regular message. The descriptor always
+//! arrives before that message.
 
 use super::ShmLink;
 use super::peer::PeerMapping;
@@ -55,11 +55,15 @@ impl ShmLink {
             }
         }
         let export = self.received_exports.lock().as_mut().and_then(|exports| {
-            let index = exports.iter().position(|(found, _)| *found == token)?;
+            let index = exports
+                .iter()
+                .position(|(received_token, _)| *received_token == token)?;
             exports.remove(index)
         });
         let (_, file) = export.ok_or_else(|| {
-            io::Error::other("its file descriptor did not arrive; check the limit on open files")
+            io::Error::other(
+                "the shared memory's file descriptor did not arrive; check the limit on open files",
+            )
         })?;
         let mapping = PeerMapping::map(file.as_fd(), bytes)?;
         Ok(tokio::task::spawn_blocking(move || mapping.into_immutable_bytes()).await?)

@@ -17,7 +17,7 @@ use tenfour_types::{BucketId, BucketName, MetaGroupId};
 /// Subcommands of `tenfour admin replication`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ReplicationCommand {
-    /// Show how far each replicated bucket's destination is behind.
+    /// Show the replication lag of each replicated bucket.
     Status,
     /// List the versions that could not be replicated, with the reasons.
     Failures {
@@ -28,7 +28,7 @@ pub enum ReplicationCommand {
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
         limit: u32,
     },
-    /// Queue the versions that could not be replicated again.
+    /// Requeue the versions that failed to replicate.
     Retry {
         /// Source bucket.
         #[arg(value_parser = BucketName::new)]
@@ -50,18 +50,21 @@ pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Resul
     match command {
         ReplicationCommand::Status => show_status(session, &metadata).await,
         ReplicationCommand::Failures { bucket, limit } => {
-            let (bucket_id, _) = find(&config, &bucket)?;
+            let (bucket_id, _) = find_replication_config(&config, &bucket)?;
             list_failures(session, &metadata, bucket_id, limit as usize).await
         }
         ReplicationCommand::Retry { bucket } => {
-            let (bucket_id, _) = find(&config, &bucket)?;
-            let count = retry(&metadata, bucket_id).await?;
-            outln!(session, "queued {count} failed versions of {bucket} again");
+            let (bucket_id, _) = find_replication_config(&config, &bucket)?;
+            let count = retry_failed_versions(&metadata, bucket_id).await?;
+            outln!(
+                session,
+                "queued {count} failed versions of {bucket} for another replication attempt"
+            );
             session.set_result(json!({ "bucket": bucket.as_str(), "queued": count }));
             Ok(())
         }
         ReplicationCommand::Resync { bucket } => {
-            let (bucket_id, replication) = find(&config, &bucket)?;
+            let (bucket_id, replication) = find_replication_config(&config, &bucket)?;
             let command = ClusterCommand::ChangeBucket {
                 bucket: bucket_id,
                 change: replication.with_resync().to_change(),
@@ -79,7 +82,10 @@ pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Resul
     }
 }
 
-fn find(config: &Config, name: &BucketName) -> Result<(BucketId, Arc<ReplicationConfig>)> {
+fn find_replication_config(
+    config: &Config,
+    name: &BucketName,
+) -> Result<(BucketId, Arc<ReplicationConfig>)> {
     let bucket = config.buckets.get(name);
     let bucket = bucket.with_context(|| format!("bucket {name} does not exist"))?;
     let replication = ReplicationConfig::for_bucket(&config.bucket_settings(bucket.id))
@@ -92,7 +98,8 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
     let (config, mut rows, mut results) = (metadata.config(), Vec::new(), Vec::new());
     for (name, state) in buckets {
         // The configuration may have been deleted since the queues were read.
-        let Ok((_, replication)) = find(&config, &BucketName::new(&name)?) else {
+        let Ok((_, replication)) = find_replication_config(&config, &BucketName::new(&name)?)
+        else {
             continue;
         };
         let (destination, mut result) = (replication.destination.to_string(), state.as_json());
@@ -127,7 +134,7 @@ impl<'a> FailurePages<'a> {
         }
     }
 
-    async fn next(&mut self) -> Result<Option<Vec<Task>>> {
+    async fn next_page(&mut self) -> Result<Option<Vec<Task>>> {
         let Some(&group) = self.remaining_groups.last() else {
             return Ok(None);
         };
@@ -151,7 +158,7 @@ async fn list_failures(
 ) -> Result<()> {
     let (mut tasks, mut pages) = (Vec::new(), FailurePages::new(metadata, bucket));
     while tasks.len() <= limit
-        && let Some(page) = pages.next().await?
+        && let Some(page) = pages.next_page().await?
     {
         tasks.extend(page);
     }
@@ -167,7 +174,7 @@ async fn list_failures(
         ]
     };
     if tasks.is_empty() {
-        outln!(session, "no version has failed");
+        outln!(session, "no version has failed to replicate");
     } else {
         let rows: Vec<_> = tasks.iter().map(to_row).collect();
         session.table(&["KEY", "VERSION", "SIZE", "REASON"], &rows);
@@ -190,9 +197,9 @@ async fn list_failures(
 }
 
 /// Returns the number of versions that were queued.
-async fn retry(metadata: &Metadata, bucket: BucketId) -> Result<u64> {
+async fn retry_failed_versions(metadata: &Metadata, bucket: BucketId) -> Result<u64> {
     let (mut queued_count, mut pages) = (0, FailurePages::new(metadata, bucket));
-    while let Some(tasks) = pages.next().await? {
+    while let Some(tasks) = pages.next_page().await? {
         let retries = tasks.into_iter().map(|Task { key, version, .. }| {
             let group = metadata.group_of(bucket, &key);
             let change = QueueChange::Task {
@@ -206,7 +213,7 @@ async fn retry(metadata: &Metadata, bucket: BucketId) -> Result<u64> {
             match reply {
                 Ok(_) => queued_count += 1,
                 Err(IndexRejection::NoSuchVersion) => {}
-                Err(rejection) => bail!("failed to queue a version again: {rejection}"),
+                Err(rejection) => bail!("failed to requeue a version for replication: {rejection}"),
             }
         }
     }

@@ -12,7 +12,7 @@ pub struct HandleUsage {
     pub handles: u64,
     /// Sum of the sizes of the handles' objects.
     pub pinned_bytes: u64,
-    /// Memory of the copies for one-sided reads.
+    /// Memory used by the in-memory object copies that serve one-sided reads.
     pub loaded_bytes: u64,
     pub loaded_bytes_max: u64,
     pub handles_per_user_max: u64,

@@ -1,5 +1,5 @@
-//! Where a committed version goes in its key's history: on top, or, for a copy from another store,
-//! at the place that its id gives.
+//! Inserts a committed version into its key's history. A client's write becomes the newest version.
+//! A copy from another store is positioned according to its version id.
 
 use super::versions::{self, FoundVersion, ObjectPath, PriorVersions};
 use super::{IndexTxn, import, reject};
@@ -20,7 +20,7 @@ pub(super) enum Insertion<'a> {
 #[allow(clippy::large_enum_variant)] // It lives on the stack for one command.
 pub(super) enum CheckedInsertion<'a> {
     Newest(&'a NewVersion, PriorVersions),
-    /// With the null version that the copy replaces.
+    /// A copy from another store, and the null version that it replaces, if any.
     Placed(&'a Attributes, Option<FoundVersion>),
 }
 
@@ -92,14 +92,14 @@ impl CheckedInsertion<'_> {
                     attributes: attributes.clone(),
                     manifest: manifest.clone(),
                 };
-                place(txn, object, row)?;
+                insert_in_id_order(txn, object, row)?;
                 Ok(attributes.id)
             }
         }
     }
 }
 
-fn place(
+fn insert_in_id_order(
     txn: &mut IndexTxn<'_>,
     object: ObjectPath<'_>,
     mut row: VersionRow,

@@ -1,5 +1,5 @@
 //! The replication queue. A version is queued atomically with the change that needs replicating,
-//! and the queue has no size limit, so nothing is lost however long the destination is away.
+//! and the queue has no size limit, so nothing is lost however long the destination is unavailable.
 //!
 //! Invariant: a version has a pending or failed task exactly if its manifest has the status
 //! `PENDING` or `FAILED`. A version without a status has no rows here, and costs no lookup.
@@ -54,8 +54,8 @@ pub(super) fn on_attributes_changed(
     enqueue(txn, object, row, now_ms)
 }
 
-/// Returns the version's own time if it is new, and otherwise the cluster time, which lags by up to
-/// half a minute.
+/// Returns the later of the version's modification time and the cluster time. The cluster time lags
+/// by up to half a minute, so a new version gets its modification time.
 fn time_of_change(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
     Ok(versions::cluster_time(txn.table)?.max(row.manifest.modified_ms))
 }
@@ -144,9 +144,9 @@ fn change_task(
     };
     let new_status = match change {
         TaskChange::Claim { expected, attempt } => {
-            let is_own = |old_attempt: &Attempt| old_attempt.holder == attempt.holder;
+            let has_same_holder = |old_attempt: &Attempt| old_attempt.holder == attempt.holder;
             let Some(mut task) = pending_task.filter(|task| {
-                task.attempt == *expected || task.attempt.as_ref().is_some_and(is_own)
+                task.attempt == *expected || task.attempt.as_ref().is_some_and(has_same_holder)
             }) else {
                 return Ok(Err(IndexRejection::PreconditionFailed));
             };
@@ -223,7 +223,7 @@ fn new_task(txn: &IndexTxn<'_>, key: &ObjectKey, row: &VersionRow, since_ms: u64
 }
 
 /// Queues the next batch of existing versions, including completed ones, which the destination may
-/// have lost. Follows the order of a version listing, which a version keeps when it becomes current
+/// have lost. Scans in version listing order, so a version keeps its position if it becomes current
 /// or noncurrent during the scan.
 fn scan_batch(
     txn: &mut IndexTxn<'_>,
@@ -282,7 +282,7 @@ fn scan_batch(
     })
 }
 
-/// Removes the next batch of tasks, and the backlog with the last one.
+/// Removes the next batch of tasks. After the last batch, also removes the backlog row.
 fn discard_batch(txn: &mut IndexTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
     let tasks = queue::first_tasks(txn.table, bucket, BATCH_VERSIONS)?;
     for task in &tasks {

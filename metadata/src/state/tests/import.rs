@@ -17,7 +17,7 @@ struct KeyHistory {
     sequence: u64,
 }
 
-fn imported(order: u64) -> VersionId {
+fn imported_id(order: u64) -> VersionId {
     VersionId::imported(order, format!("foreign-version-{order}").parse().unwrap())
 }
 
@@ -35,7 +35,7 @@ impl KeyHistory {
         reply
     }
 
-    fn put(&mut self) -> IndexCommand {
+    fn next_put_command(&mut self) -> IndexCommand {
         put_command(id(1, self.sequence), "k", 10, etag(1), Precondition::None)
     }
 
@@ -46,7 +46,7 @@ impl KeyHistory {
             manifest,
             stripes,
             ..
-        } = self.put()
+        } = self.next_put_command()
         else {
             unreachable!()
         };
@@ -85,8 +85,8 @@ impl KeyHistory {
         }
     }
 
-    /// Lists one version at a time, with the ids that clients see as markers.
-    fn ids(&self) -> Vec<VersionId> {
+    /// Lists one version at a time, using the client-visible version ids as pagination markers.
+    fn list_version_ids(&self) -> Vec<VersionId> {
         let mut ids: Vec<VersionId> = Vec::new();
         loop {
             let after = ids
@@ -114,26 +114,26 @@ impl KeyHistory {
 }
 
 #[test]
-fn copies_take_their_place_in_any_order_and_only_once() {
+fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
     for orders in [[1, 2, 3], [3, 2, 1], [2, 3, 1], [1, 3, 2]] {
         let mut history = KeyHistory::new();
         history.replica.count_usage(100);
         for order in orders {
             assert_eq!(
-                history.place(imported(order)),
-                Ok(IndexDone::Version(imported(order)))
+                history.place(imported_id(order)),
+                Ok(IndexDone::Version(imported_id(order)))
             );
         }
         assert_eq!(
-            orders.map(|order| history.place(imported(order))),
+            orders.map(|order| history.place(imported_id(order))),
             [DUPLICATE, DUPLICATE, DUPLICATE]
         );
-        assert_eq!(history.ids(), [3, 2, 1].map(imported));
+        assert_eq!(history.list_version_ids(), [3, 2, 1].map(imported_id));
         assert!(is_usage_consistent(&history.replica.table).unwrap());
         for order in orders {
             assert_eq!(
-                history.delete(Some(imported(order).to_ref())),
-                Some(imported(order))
+                history.delete(Some(imported_id(order).to_ref())),
+                Some(imported_id(order))
             );
         }
         assert_eq!(history.replica.row_count(Space::Objects), 0);
@@ -144,8 +144,8 @@ fn copies_take_their_place_in_any_order_and_only_once() {
 fn clients_delete_marker_stays_above_versions_that_arrive_later() {
     let mut history = KeyHistory::new();
     let marker = history.delete(None).unwrap();
-    history.place(imported(u64::MAX)).unwrap();
-    assert_eq!(history.ids(), [marker, imported(u64::MAX)]);
+    history.place(imported_id(u64::MAX)).unwrap();
+    assert_eq!(history.list_version_ids(), [marker, imported_id(u64::MAX)]);
     assert_eq!(history.replica.object("k"), None);
 }
 
@@ -157,8 +157,8 @@ fn null_version_replaces_only_an_older_imported_one() {
     history.place(null_version(5)).unwrap();
     assert_eq!(history.place(null_version(4)), DUPLICATE);
     history.place(null_version(6)).unwrap();
-    assert_eq!(history.ids(), [null_version(6)]);
-    let put = history.put();
+    assert_eq!(history.list_version_ids(), [null_version(6)]);
+    let put = history.next_put_command();
     history.run(put).unwrap();
     assert_eq!(history.place(null_version(7)), DUPLICATE);
 }
@@ -173,7 +173,7 @@ fn tombstone_keeps_a_key_deleted_until_it_is_cleared() {
         })
         .unwrap();
     history.run(delete_command("k")).unwrap();
-    assert_eq!(history.place(imported(1)), DUPLICATE);
+    assert_eq!(history.place(imported_id(1)), DUPLICATE);
     for existed in [true, false] {
         assert_eq!(
             history.run(IndexCommand::ClearImport { bucket: BUCKET }),

@@ -123,7 +123,7 @@ fn tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
     }
 }
 
-fn pending(replica: &Replica) -> Vec<Task> {
+fn pending_tasks(replica: &Replica) -> Vec<Task> {
     let views = tasks(replica, TaskState::Pending);
     views.into_iter().map(|view| view.task).collect()
 }
@@ -136,7 +136,7 @@ fn backlog(replica: &Replica) -> Option<BacklogView> {
 }
 
 /// Returns the numbers of pending and of failed versions.
-fn counts(replica: &Replica) -> (u64, u64) {
+fn pending_and_failed_counts(replica: &Replica) -> (u64, u64) {
     let backlog = backlog(replica).unwrap().backlog;
     (backlog.pending.versions, backlog.failed.versions)
 }
@@ -169,7 +169,7 @@ fn versions_without_a_pending_status_leave_no_rows() {
 fn change_during_a_transfer_keeps_the_version_pending() {
     let mut replica = Replica::new();
     put(&mut replica, "a", Some(Pending));
-    let first_task = pending(&replica).remove(0);
+    let first_task = pending_tasks(&replica).remove(0);
     set_legal_hold(&mut replica, "a");
     complete(&mut replica, &first_task, "remote-1");
     assert_eq!(status(&replica, "a"), Some(Pending));
@@ -182,12 +182,12 @@ fn change_during_a_transfer_keeps_the_version_pending() {
     assert_eq!(view.replica_id.as_deref(), Some("remote-1"));
     complete(&mut replica, &view.task, "remote-1");
     assert_eq!(
-        (status(&replica, "a"), counts(&replica)),
+        (status(&replica, "a"), pending_and_failed_counts(&replica)),
         (Some(Completed), (0, 0))
     );
     set_legal_hold(&mut replica, "a");
     assert_eq!(
-        (status(&replica, "a"), counts(&replica)),
+        (status(&replica, "a"), pending_and_failed_counts(&replica)),
         (Some(Pending), (1, 0))
     );
 }
@@ -196,7 +196,7 @@ fn change_during_a_transfer_keeps_the_version_pending() {
 fn failed_version_is_counted_until_it_is_retried_or_deleted() {
     let mut replica = Replica::new();
     let version = put(&mut replica, "a", Some(Pending));
-    let task = pending(&replica).remove(0);
+    let task = pending_tasks(&replica).remove(0);
     let failure = TaskChange::Fail {
         revision: task.revision,
         error: "too large".into(),
@@ -205,7 +205,7 @@ fn failed_version_is_counted_until_it_is_retried_or_deleted() {
         change_task(&mut replica, &task, failure.clone()).unwrap();
     }
     assert_eq!(
-        (status(&replica, "a"), counts(&replica)),
+        (status(&replica, "a"), pending_and_failed_counts(&replica)),
         (Some(Failed), (0, 1))
     );
     assert_eq!(
@@ -214,18 +214,21 @@ fn failed_version_is_counted_until_it_is_retried_or_deleted() {
     );
     change_task(&mut replica, &task, TaskChange::Retry).unwrap();
     assert_eq!(
-        (status(&replica, "a"), counts(&replica)),
+        (status(&replica, "a"), pending_and_failed_counts(&replica)),
         (Some(Pending), (1, 0))
     );
     delete(&mut replica, "a", version, false).unwrap();
-    assert_eq!((counts(&replica), pending(&replica)), ((0, 0), Vec::new()));
+    assert_eq!(
+        (pending_and_failed_counts(&replica), pending_tasks(&replica)),
+        ((0, 0), Vec::new())
+    );
 }
 
 #[test]
 fn only_one_of_two_gateways_claims_a_task() {
     let mut replica = Replica::new();
     put(&mut replica, "a", Some(Pending));
-    let task = pending(&replica).remove(0);
+    let task = pending_tasks(&replica).remove(0);
     let claim = |holder| TaskChange::Claim {
         expected: None,
         attempt: Attempt {
@@ -252,7 +255,7 @@ fn lifecycle_rules_wait_for_replication() {
         expire(&mut replica),
         Some(IndexRejection::PreconditionFailed)
     );
-    let task = pending(&replica).remove(0);
+    let task = pending_tasks(&replica).remove(0);
     complete(&mut replica, &task, "remote-1");
     assert_eq!(expire(&mut replica), None);
 }
@@ -283,13 +286,13 @@ fn scan_queues_selected_versions_oldest_first_within_a_key() {
     assert!(backlog(&replica).unwrap().backlog.scan_cursor.is_some());
     change_queue(&mut replica, scan).unwrap();
     assert_eq!(backlog(&replica).unwrap().backlog.scan_cursor, None);
-    assert_eq!(counts(&replica), (602, 0));
+    assert_eq!(pending_and_failed_counts(&replica), (602, 0));
 
-    // The newer version was queued first, but the older one takes its turn.
-    let first_task = pending(&replica).remove(0);
+    // The newer version was queued first, but the older one is listed first.
+    let first_task = pending_tasks(&replica).remove(0);
     assert_eq!(first_task.version, older_version);
     complete(&mut replica, &first_task, "remote-1");
-    assert_eq!(pending(&replica)[0].version, newer_version);
+    assert_eq!(pending_tasks(&replica)[0].version, newer_version);
 }
 
 #[test]
@@ -335,9 +338,9 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
     parent.run(next_id(&parent), marker_command).unwrap();
     let mut child = split(&mut parent, |_| {});
     for (replica, task_count) in [(&mut parent, 5), (&mut child, 8)] {
-        assert_eq!(pending(replica).len(), task_count);
+        assert_eq!(pending_tasks(replica).len(), task_count);
         trim(replica);
-        assert_eq!(pending(replica).len(), task_count);
-        assert_eq!(counts(replica), (task_count as u64, 0));
+        assert_eq!(pending_tasks(replica).len(), task_count);
+        assert_eq!(pending_and_failed_counts(replica), (task_count as u64, 0));
     }
 }

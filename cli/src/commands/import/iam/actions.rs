@@ -1,4 +1,4 @@
-//! Maps MinIO's policy actions to those that govern the same requests here.
+//! Maps MinIO's policy actions to those that govern the same requests in tenfour.
 //!
 //! tenfour uses Amazon's actions. MinIO has the same names, but checks some of them for other
 //! requests: its `s3:GetObject`, for example, also covers old versions.
@@ -69,7 +69,7 @@ const BUCKET_ACTIONS: &[&str] = &[
     "s3:PutReplicationConfiguration",
 ];
 
-/// Actions that allow no request in MinIO, but would here.
+/// Actions that have no effect in MinIO, but would grant access in tenfour.
 const INEFFECTIVE_ACTIONS: &[&str] = &[
     "s3:DeleteBucketCors",
     "s3:DeleteObjectVersion",
@@ -80,7 +80,7 @@ const INEFFECTIVE_ACTIONS: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// A MinIO action, and another action here whose requests it also allows or denies.
+/// Pairs of a MinIO action and an additional tenfour action that it allows or denies.
 const ALSO_COVERS: &[(&str, &str)] = &[
     ("s3:DeleteObject", "s3:DeleteObjectVersion"),
     ("s3:DeleteObjectTagging", "s3:DeleteObjectVersionTagging"),
@@ -91,7 +91,7 @@ const ALSO_COVERS: &[(&str, &str)] = &[
     ("s3:PutObjectTagging", "s3:PutObjectVersionTagging"),
 ];
 
-/// A MinIO action, and another action here that would circumvent a `Deny` of it.
+/// Pairs of a MinIO action and a tenfour action that could bypass a `Deny` of the MinIO action.
 const ALSO_DENIES: &[(&str, &str)] = &[
     ("s3:DeleteBucketCors", "s3:PutBucketCors"),
     ("s3:GetBucketPolicy", "s3:GetObjectAcl"),
@@ -105,7 +105,7 @@ const ALSO_DENIES: &[(&str, &str)] = &[
 
 pub(super) type Actions = BTreeSet<&'static str>;
 
-fn all() -> impl Iterator<Item = &'static str> {
+fn all_minio_actions() -> impl Iterator<Item = &'static str> {
     OBJECT_ACTIONS.iter().chain(BUCKET_ACTIONS).copied()
 }
 
@@ -117,8 +117,8 @@ pub(super) fn is_object_action(action: &str) -> bool {
 pub(super) fn matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Actions {
     let mut actions = Actions::new();
     for pattern in patterns {
-        actions.extend(all().filter(|action| matches(pattern, action)));
-        // MinIO makes this exception only for the exact name.
+        actions.extend(all_minio_actions().filter(|action| matches(pattern, action)));
+        // In MinIO, `s3:GetObjectVersion` implies `s3:GetObject`, but only without wildcards.
         if pattern == "s3:GetObjectVersion" {
             actions.insert("s3:GetObject");
         }
@@ -127,10 +127,12 @@ pub(super) fn matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Ac
 }
 
 pub(super) fn all_except(actions: &Actions) -> Actions {
-    all().filter(|action| !actions.contains(action)).collect()
+    all_minio_actions()
+        .filter(|action| !actions.contains(action))
+        .collect()
 }
 
-/// Returns what to allow here in place of these MinIO actions.
+/// Returns the tenfour actions for an `Allow` of these MinIO actions.
 pub(super) fn to_allow(minio_actions: &Actions) -> Actions {
     let actions = minio_actions.iter().copied();
     actions
@@ -139,7 +141,7 @@ pub(super) fn to_allow(minio_actions: &Actions) -> Actions {
         .collect()
 }
 
-/// Returns what to deny here in place of these MinIO actions.
+/// Returns the tenfour actions for a `Deny` of these MinIO actions.
 pub(super) fn to_deny(minio_actions: &Actions) -> Actions {
     let actions = minio_actions.iter().copied();
     actions
@@ -159,20 +161,21 @@ fn implied_by(
 /// Matches a pattern with the wildcards `*` and `?` against an ASCII name.
 pub(super) fn matches(pattern: &str, name: &str) -> bool {
     // Element N says whether the pattern so far matches the first N bytes of the name.
-    let mut is_match = vec![false; name.len() + 1];
-    is_match[0] = true;
+    let mut prefix_matches = vec![false; name.len() + 1];
+    prefix_matches[0] = true;
     for symbol in pattern.bytes() {
         if symbol == b'*' {
-            let shortest_match = is_match.iter().position(|is_match| *is_match);
-            is_match[shortest_match.unwrap_or(name.len() + 1)..].fill(true);
+            let shortest_match = prefix_matches.iter().position(|is_match| *is_match);
+            prefix_matches[shortest_match.unwrap_or(name.len() + 1)..].fill(true);
         } else {
             for (index, byte) in name.bytes().enumerate().rev() {
-                is_match[index + 1] = is_match[index] && (symbol == b'?' || symbol == byte);
+                prefix_matches[index + 1] =
+                    prefix_matches[index] && (symbol == b'?' || symbol == byte);
             }
-            is_match[0] = false;
+            prefix_matches[0] = false;
         }
     }
-    is_match[name.len()]
+    prefix_matches[name.len()]
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ impl ServiceAccount {
         self.claims.as_ref()?.get(name)
     }
 
-    /// Returns the policy that limits the rights that the account has from its parent.
+    /// Returns the policy that restricts the account's inherited rights, if there is one.
     pub fn limiting_policy(&self) -> Result<Option<&Value>> {
         let Some(policy) = &self.session_policy else {
             let is_limited = self
@@ -124,16 +124,16 @@ impl Export {
     pub fn read(path: &Path) -> Result<Self> {
         let mut budget_bytes = EXPORT_BYTES_MAX;
         let files = if path == Path::new("-") {
-            unzip(&read_within(std::io::stdin(), &mut budget_bytes)?)?
+            unzip(&read_with_budget(std::io::stdin(), &mut budget_bytes)?)?
         } else if path.is_dir() {
             read_dir(path)?
         } else {
-            unzip(&read_within(File::open(path)?, &mut budget_bytes)?)?
+            unzip(&read_with_budget(File::open(path)?, &mut budget_bytes)?)?
         };
         Self::parse(files)
     }
 
-    /// Every file that can restrict a user is required: without it, users could gain rights.
+    /// Fails if any file that can restrict users is missing, since users could then gain rights.
     fn parse(mut files: Files) -> Result<Self> {
         let mut export = Self {
             users: take_file(&mut files, "users.json")?,
@@ -158,7 +158,7 @@ impl Export {
 
 fn take_file<T: DeserializeOwned>(files: &mut Files, name: &str) -> Result<BTreeMap<String, T>> {
     let bytes = files.remove(name).with_context(|| {
-        format!("it has no {ASSETS_DIR}/{name}; create it with `mc admin cluster iam export ALIAS`")
+        format!("the export has no {ASSETS_DIR}/{name}; create it with `mc admin cluster iam export ALIAS`")
     })?;
     let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
     let entries: Option<_> =
@@ -167,12 +167,12 @@ fn take_file<T: DeserializeOwned>(files: &mut Files, name: &str) -> Result<BTree
 }
 
 /// Reads to the end, and subtracts the size from the budget.
-fn read_within(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>> {
+fn read_with_budget(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let size = reader.take(*budget_bytes + 1).read_to_end(&mut bytes)?;
     *budget_bytes = budget_bytes
         .checked_sub(size as u64)
-        .with_context(|| format!("it is larger than {}", ByteSize(EXPORT_BYTES_MAX)))?;
+        .with_context(|| format!("the export is larger than {}", ByteSize(EXPORT_BYTES_MAX)))?;
     Ok(bytes)
 }
 
@@ -182,11 +182,12 @@ fn is_asset(file_name: &str) -> bool {
 }
 
 fn unzip(bytes: &[u8]) -> Result<Files> {
-    let archive = ZipArchive::from_slice(bytes).context("it is not a complete ZIP archive")?;
+    let archive =
+        ZipArchive::from_slice(bytes).context("the export is not a complete ZIP archive")?;
     let (mut files, mut budget_bytes) = (Files::new(), EXPORT_BYTES_MAX);
     let mut headers = archive.entries();
     while let Some(header) = headers.next_entry()? {
-        // An archive that was packed again may have other directories, or Windows' separator.
+        // A repacked archive may use different directories, or backslashes as separators.
         let path = String::from_utf8_lossy(header.file_path().as_ref()).into_owned();
         let name = path.rsplit(['/', '\\']).next().unwrap_or_default();
         if !is_asset(name) {
@@ -200,11 +201,11 @@ fn unzip(bytes: &[u8]) -> Result<Files> {
                 bail!("{name:?} is not compressed with Deflate; unpack it, and pass the directory")
             }
         };
-        let contents = read_within(entry.verifying_reader(decoder), &mut budget_bytes)
+        let contents = read_with_budget(entry.verifying_reader(decoder), &mut budget_bytes)
             .with_context(|| format!("failed to unpack {name:?}"))?;
         ensure!(
             files.insert(name.to_owned(), contents).is_none(),
-            "it contains {name:?} more than once; import one export at a time"
+            "the archive contains {name:?} more than once; import one export at a time"
         );
     }
     Ok(files)
@@ -221,7 +222,7 @@ fn read_dir(dir: &Path) -> Result<Files> {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if is_asset(&name) {
-            let contents = read_within(File::open(entry.path())?, &mut budget_bytes)?;
+            let contents = read_with_budget(File::open(entry.path())?, &mut budget_bytes)?;
             files.insert(name, contents);
         }
     }
@@ -236,8 +237,9 @@ mod tests {
 
     const USERS: &str = r#"{"alice": {"secretKey": "secret12", "status": "disabled"}}"#;
 
-    /// Returns an archive with these files and, under `prefix`, empty ones for all but the users.
-    fn archive(prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
+    /// Builds an archive of `files`. Adds each required file except `users.json`, empty, under
+    /// `prefix`.
+    fn build_archive(prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
         let empty_paths = [
             "policies",
             "groups",
@@ -272,7 +274,7 @@ mod tests {
             ("__MACOSX/export/iam-assets/._users.json", "\0"),
             ("export/iam-assets/roles.json", "{}"),
         ];
-        let export = parse(&archive("export/iam-assets/", &files)).unwrap();
+        let export = parse(&build_archive("export/iam-assets/", &files)).unwrap();
         assert_eq!(export.users["alice"].secret_key, "secret12");
         assert!(export.users["alice"].status == Status::Disabled);
         assert_eq!(export.unknown_files, ["roles.json"]);
@@ -280,17 +282,19 @@ mod tests {
 
     #[test]
     fn incomplete_ambiguous_or_damaged_archive_is_rejected() {
-        let intact = archive("", &[("users.json", USERS)]);
-        assert!(parse(&intact).is_ok());
-        let mut damaged = intact.clone();
-        let secret_offset = intact.windows(8).position(|bytes| bytes == b"secret12");
-        damaged[secret_offset.unwrap()] = b'S';
+        let intact_archive = build_archive("", &[("users.json", USERS)]);
+        assert!(parse(&intact_archive).is_ok());
+        let mut damaged_archive = intact_archive.clone();
+        let secret_offset = intact_archive
+            .windows(8)
+            .position(|bytes| bytes == b"secret12");
+        damaged_archive[secret_offset.unwrap()] = b'S';
         for bytes in [
-            damaged,
-            intact[..intact.len() / 2].to_vec(),
-            archive("", &[]),
-            archive("", &[("a/users.json", USERS), ("b/users.json", USERS)]),
-            archive("", &[("users.json", &USERS.replace("disabled", "locked"))]),
+            damaged_archive,
+            intact_archive[..intact_archive.len() / 2].to_vec(),
+            build_archive("", &[]),
+            build_archive("", &[("a/users.json", USERS), ("b/users.json", USERS)]),
+            build_archive("", &[("users.json", &USERS.replace("disabled", "locked"))]),
         ] {
             assert!(parse(&bytes).is_err());
         }
@@ -299,7 +303,7 @@ mod tests {
     #[test]
     fn reading_stops_at_the_budget() {
         let mut budget_bytes = 5;
-        assert!(read_within(&b"abc"[..], &mut budget_bytes).is_ok());
-        assert!(read_within(std::io::repeat(0), &mut budget_bytes).is_err());
+        assert!(read_with_budget(&b"abc"[..], &mut budget_bytes).is_ok());
+        assert!(read_with_budget(std::io::repeat(0), &mut budget_bytes).is_err());
     }
 }

@@ -21,7 +21,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// A commit is closed once its documents reach this size.
+/// A new batch is started once the current batch's documents reach this size.
 const BATCH_BYTES: usize = 128 << 10;
 /// Maximum number of attempts when other changes to users or policies interfere.
 const ATTEMPTS_MAX: usize = 10;
@@ -54,7 +54,7 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
         );
     }
     let metadata = session.metadata().await?;
-    let mut created_earlier = BTreeSet::new();
+    let mut created_items = BTreeSet::new();
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let Plan { mut items, steps } =
@@ -62,21 +62,21 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
         for item in &mut items {
             let id = (item.kind, item.name.clone());
             if item.outcome == Outcome::Created {
-                created_earlier.insert(id);
-            } else if item.outcome == Outcome::Unchanged && created_earlier.contains(&id) {
+                created_items.insert(id);
+            } else if item.outcome == Outcome::Unchanged && created_items.contains(&id) {
                 item.outcome = Outcome::Created;
             }
         }
         let revision = config.identities.revision;
         if arguments.dry_run || commit(session, &metadata, revision, steps).await? {
-            return report(session, items, arguments.dry_run);
+            return print_report(session, items, arguments.dry_run);
         }
     }
     bail!("too many concurrent changes to users, groups or policies: run the import again")
 }
 
-/// Merges consecutive steps. Of several versions of a document in a batch, the last is kept.
-fn batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
+/// Merges consecutive steps into batches. Each batch keeps only the last version of a document.
+fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     let mut batches = Vec::new();
     let mut steps = steps.into_iter().peekable();
     while steps.peek().is_some() {
@@ -103,15 +103,15 @@ fn batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     batches
 }
 
-/// Commits the steps, which were planned at `revision`. Returns false if another change came
-/// between; the steps before it stay committed.
+/// Commits the steps, which were planned at `revision`. Returns false if a concurrent change
+/// interrupts the import; batches that were already committed remain.
 async fn commit(
     session: &Session,
     metadata: &Metadata,
     revision: u64,
     steps: Vec<IdentityChange>,
 ) -> Result<bool> {
-    let batches = batches(steps);
+    let batches = merge_into_batches(steps);
     let batch_count = batches.len();
     for (index, batch) in batches.into_iter().enumerate() {
         session.progress(|| format!("importing: {} %", 100 * index / batch_count));
@@ -136,19 +136,22 @@ async fn commit(
     Ok(true)
 }
 
-fn report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<()> {
+fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<()> {
     items.sort_by(|left, right| (left.kind, &left.name).cmp(&(right.kind, &right.name)));
     let count = |kind: Option<Kind>, outcome: Outcome| {
-        let of_kind = items
+        let items_of_kind = items
             .iter()
             .filter(|item| kind.is_none_or(|kind| item.kind == kind));
-        of_kind.filter(|item| item.outcome == outcome).count()
+        items_of_kind.filter(|item| item.outcome == outcome).count()
     };
     let outcomes = [Outcome::Created, Outcome::Unchanged, Outcome::Skipped];
     let kinds: BTreeSet<Kind> = items.iter().map(|item| item.kind).collect();
     let format_row = |kind: Kind| {
         let counts = outcomes.map(|outcome| count(Some(kind), outcome).to_string());
-        [label(kind).to_owned()].into_iter().chain(counts).collect()
+        [kind_label(kind).to_owned()]
+            .into_iter()
+            .chain(counts)
+            .collect()
     };
     let created_title = if is_dry_run { "to create" } else { "created" };
     let rows: Vec<Vec<String>> = kinds.into_iter().map(format_row).collect();
@@ -165,7 +168,7 @@ fn report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<(
         }
         for item in noted_items {
             for note in &item.notes {
-                let line = format!("  {} {}: {note}", label(item.kind), item.name);
+                let line = format!("  {} {}: {note}", kind_label(item.kind), item.name);
                 session.print(escape_unprintable(&line));
             }
         }
@@ -183,7 +186,7 @@ fn report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<(
     Ok(())
 }
 
-fn label(kind: Kind) -> &'static str {
+fn kind_label(kind: Kind) -> &'static str {
     match kind {
         Kind::Policy => "policy",
         Kind::Group => "group",

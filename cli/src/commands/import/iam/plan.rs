@@ -1,11 +1,11 @@
 //! Works out which IAM entities and access keys an export needs, and which of them are missing.
 //!
 //! MinIO's users become IAM users, which own no buckets and have only the rights that their
-//! policies allow. Nothing that exists is changed, except that a user can gain access keys. An
-//! entity is skipped if one that it depends on is, since that one may hold a `Deny`.
+//! policies allow. Nothing that exists is changed, except that a user can gain access keys. If an
+//! entity is skipped, so are its dependents, because the skipped entity may hold a `Deny`.
 //!
-//! The documents are built directly, because MinIO has none of the IAM API's quotas on keys, groups
-//! and policies per user.
+//! The documents are built without the IAM API, because MinIO users may exceed that API's quotas on
+//! keys, groups and policies.
 
 use super::export::{Export, Mapping, ServiceAccount, Status};
 use super::policy::{self, Translation};
@@ -26,13 +26,13 @@ use tenfour_ops::dates::iso_date;
 use tenfour_ops::requester::directory;
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
-/// The tag with MinIO's name for the user, on IAM users that have another name.
+/// The tag that stores the MinIO user name when the IAM user's name differs from it.
 const USER_NAME_TAG: &str = "minio-user";
 /// MinIO's built-in policies for administrators, which every export contains.
 const ADMIN_POLICIES: [&str; 2] = ["consoleAdmin", "diagnostics"];
 /// Claims that only the service accounts of LDAP and OpenID users have.
 const EXTERNAL_CLAIMS: [&str; 4] = ["ldapUser", "roleArn", "sub", "iss"];
-const EXTERNAL_IDENTITY_REASON: &str = "it is not among MinIO's own users and groups; for LDAP and \
+const EXTERNAL_IDENTITY_REASON: &str = "not a built-in MinIO user or group; for LDAP and \
      OpenID identities, create a role with the same policies";
 const SECRET_KEY_BYTES: std::ops::RangeInclusive<usize> = 8..=1024;
 
@@ -55,7 +55,7 @@ pub(super) enum Outcome {
     Skipped,
 }
 
-/// What becomes of one entry of the export.
+/// The import result for one entry of the export.
 #[derive(Debug, Serialize)]
 pub(super) struct Item {
     pub kind: Kind,
@@ -102,29 +102,30 @@ struct Planner<'a> {
     plan: Plan,
     /// The changes for the current item.
     step: IdentityChange,
-    /// Keys of the documents that earlier items stand for.
+    /// Document keys that earlier items have reserved.
     claimed_documents: BTreeSet<String>,
-    /// The policies that are not skipped, by their names in MinIO and by where they find the user's
-    /// name.
-    policy_arns: BTreeMap<(&'a str, UserName), String>,
+    /// ARNs of the imported policies, by MinIO policy name and source of the user name.
+    policy_arns: BTreeMap<(&'a str, UserNameSource), String>,
     /// The IAM names of the groups that are not skipped.
     group_names: BTreeMap<&'a str, String>,
     /// The groups of each user.
     memberships: BTreeMap<&'a str, BTreeSet<&'a str>>,
 }
 
-/// Where a policy finds MinIO's name for the requester.
+/// Where a translated policy reads the requester's MinIO user name from.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum UserName {
-    Own,
-    InTag,
+enum UserNameSource {
+    IamName,
+    PrincipalTag,
 }
 
-impl UserName {
+impl UserNameSource {
     fn translate(self, policy: &Value) -> Result<Translation> {
         match self {
-            Self::Own => policy::translate(policy, "aws:username"),
-            Self::InTag => policy::translate(policy, &format!("aws:PrincipalTag/{USER_NAME_TAG}")),
+            Self::IamName => policy::translate(policy, "aws:username"),
+            Self::PrincipalTag => {
+                policy::translate(policy, &format!("aws:PrincipalTag/{USER_NAME_TAG}"))
+            }
         }
     }
 }
@@ -138,14 +139,16 @@ impl<'a> Planner<'a> {
                 .values()
                 .chain(export.group_mappings.values());
             if !ADMIN_POLICIES.contains(&name.as_str())
-                || mappings.any(|mapping| mapping.policies().any(|mapped| mapped == name))
+                || mappings.any(|mapping| mapping.policies().any(|mapped_name| mapped_name == name))
             {
-                self.item(Kind::Policy, name, |planner, notes| {
-                    let translation = UserName::Own.translate(policy)?;
+                self.record_item(Kind::Policy, name, |planner, notes| {
+                    let translation = UserNameSource::IamName.translate(policy)?;
                     notes.extend(translation.notes);
-                    let iam_name = planner.iam_name::<ManagedPolicy>(name, notes);
+                    let iam_name = planner.reserve_iam_name::<ManagedPolicy>(name, notes);
                     let arn = planner.put_policy(&iam_name, translation.text)?;
-                    planner.policy_arns.insert((name, UserName::Own), arn);
+                    planner
+                        .policy_arns
+                        .insert((name, UserNameSource::IamName), arn);
                     Ok(())
                 });
             }
@@ -154,7 +157,7 @@ impl<'a> Planner<'a> {
             for member in group.members.iter().flatten() {
                 self.memberships.entry(member).or_default().insert(name);
             }
-            self.item(Kind::Group, name, |planner, notes| {
+            self.record_item(Kind::Group, name, |planner, notes| {
                 planner.add_group(name, notes)
             });
         }
@@ -165,13 +168,13 @@ impl<'a> Planner<'a> {
         }
         let mut add_accounts = |planner: &mut Self, name: &str, mut parent: Option<User>| {
             for (access_key, account) in accounts_by_parent.remove(name).unwrap_or_default() {
-                planner.item(Kind::ServiceAccount, access_key, |planner, notes| {
+                planner.record_item(Kind::ServiceAccount, access_key, |planner, notes| {
                     planner.add_service_account(access_key, account, parent.as_mut(), notes)
                 });
             }
         };
         for name in export.users.keys() {
-            let user = self.item(Kind::User, name, |planner, notes| {
+            let user = self.record_item(Kind::User, name, |planner, notes| {
                 planner.add_user(name, notes)
             });
             add_accounts(self, name, user);
@@ -179,10 +182,10 @@ impl<'a> Planner<'a> {
         for account in export.service_accounts.values() {
             add_accounts(self, &account.parent, None);
         }
-        self.skip_leftovers();
+        self.record_unsupported_entries();
     }
 
-    fn skip_leftovers(&mut self) {
+    fn record_unsupported_entries(&mut self) {
         let export = self.export;
         let user_mappings = export.user_mappings.iter();
         let group_mappings = export.group_mappings.iter();
@@ -191,12 +194,14 @@ impl<'a> Planner<'a> {
             .chain(group_mappings.filter(|(name, _)| !export.groups.contains_key(*name)))
             .chain(&export.external_mappings);
         for (name, mapping) in external_mappings {
-            self.item::<()>(Kind::Mapping, name, |_, _| {
+            self.record_item::<()>(Kind::Mapping, name, |_, _| {
                 bail!("{EXTERNAL_IDENTITY_REASON} ({})", mapping.policy)
             });
         }
         for name in &export.unknown_files {
-            self.item::<()>(Kind::File, name, |_, _| bail!("its contents are not known"));
+            self.record_item::<()>(Kind::File, name, |_, _| {
+                bail!("this file is not a known part of a MinIO export")
+            });
         }
     }
 
@@ -231,15 +236,15 @@ impl<'a> Planner<'a> {
     }
 
     fn add_group(&mut self, name: &'a str, notes: &mut Vec<String>) -> Result<()> {
-        let iam_name = self.iam_name::<Group>(name, notes);
+        let iam_name = self.reserve_iam_name::<Group>(name, notes);
         let group = Group {
-            entity: self.entity("AGPA", &iam_name),
-            rights: self.group_rights(name, UserName::Own, notes)?,
+            entity: self.new_entity("AGPA", &iam_name),
+            rights: self.group_rights(name, UserNameSource::IamName, notes)?,
         };
         match self.directory.group(&iam_name) {
             Ok(existing) if existing.rights == group.rights => {}
-            Ok(_) => return Err(conflict("group", &iam_name)),
-            Err(_) => self.create(&group)?,
+            Ok(_) => return Err(conflict_error("group", &iam_name)),
+            Err(_) => self.create_document(&group)?,
         }
         self.group_names.insert(name, iam_name.to_ascii_lowercase());
         Ok(())
@@ -248,15 +253,15 @@ impl<'a> Planner<'a> {
     fn group_rights(
         &mut self,
         name: &str,
-        user_name: UserName,
+        name_source: UserNameSource,
         notes: &mut Vec<String>,
     ) -> Result<PolicySet> {
         let export = self.export;
-        let mut rights = self.rights(export.group_mappings.get(name), user_name, notes)?;
+        let mut rights = self.mapped_rights(export.group_mappings.get(name), name_source, notes)?;
         if export.groups[name].status == Status::Disabled {
             notes.push(format!(
-                "the group {name} is disabled, which in MinIO denies its members everything; so \
-                 does the inline policy `disabled`"
+                "the group {name} is disabled, which in MinIO denies its members all access; \
+                 the inline policy `disabled` has the same effect here"
             ));
             let deny = json!({ "Effect": "Deny", "Action": "*", "Resource": "*" });
             let text = policy::document(&[deny]);
@@ -265,10 +270,10 @@ impl<'a> Planner<'a> {
         Ok(rights)
     }
 
-    fn rights(
+    fn mapped_rights(
         &mut self,
         mapping: Option<&'a Mapping>,
-        user_name: UserName,
+        name_source: UserNameSource,
         notes: &mut Vec<String>,
     ) -> Result<PolicySet> {
         let mut rights = PolicySet::default();
@@ -277,11 +282,11 @@ impl<'a> Planner<'a> {
                 notes.push(format!("its policy {name} does not exist in MinIO"));
                 continue;
             };
-            let user_name = match policy::uses_user_name(policy) {
-                true => user_name,
-                false => UserName::Own,
+            let name_source = match policy::uses_user_name(policy) {
+                true => name_source,
+                false => UserNameSource::IamName,
             };
-            let arn = self.policy_arns.get(&(name, user_name));
+            let arn = self.policy_arns.get(&(name, name_source));
             let arn = arn.with_context(|| format!("its policy {name} is skipped"))?;
             rights.attached.insert(arn.clone());
         }
@@ -290,17 +295,18 @@ impl<'a> Planner<'a> {
 
     /// Returns the user's document as it is after the import.
     fn add_user(&mut self, name: &'a str, notes: &mut Vec<String>) -> Result<User> {
-        let original = &self.export.users[name];
-        let iam_name = self.iam_name::<User>(name, notes);
+        let minio_user = &self.export.users[name];
+        let iam_name = self.reserve_iam_name::<User>(name, notes);
         let user = self.user_with_rights_of(&iam_name, name, &BTreeSet::new(), notes)?;
         let mut user = self.existing_or_new(user, name)?;
-        let is_enabled = original.status == Status::Enabled;
-        self.put_key(&mut user, name, &original.secret_key, is_enabled)?;
+        let is_enabled = minio_user.status == Status::Enabled;
+        self.put_key(&mut user, name, &minio_user.secret_key, is_enabled)?;
         Ok(user)
     }
 
     /// An account with all of its parent's rights becomes another access key of the parent. Any
-    /// other becomes an IAM user with the parent's policies, since access keys have no policies.
+    /// other account becomes an IAM user with the parent's policies, since access keys have no
+    /// policies.
     fn add_service_account(
         &mut self,
         access_key: &str,
@@ -320,7 +326,7 @@ impl<'a> Planner<'a> {
             "a user has the same access key"
         );
         let parent_status = match (self.export.users.get(parent_name), &parent) {
-            (Some(original), Some(_)) => original.status,
+            (Some(minio_user), Some(_)) => minio_user.status,
             (Some(_), None) => bail!("its parent {parent_name} is skipped"),
             (None, _) if self.root_user == Some(parent_name) => Status::Enabled,
             (None, _) => bail!(
@@ -329,26 +335,32 @@ impl<'a> Planner<'a> {
             ),
         };
         if parent_status == Status::Disabled {
-            notes.push(format!("disabled, because its parent {parent_name} is"));
+            notes.push(format!(
+                "imported as disabled, because its parent {parent_name} is disabled"
+            ));
         }
         let is_enabled = account.status == Status::Enabled && parent_status == Status::Enabled;
-        let (limit, expires_at_ms) = (account.limiting_policy()?, account.expires_at_ms()?);
+        let (limiting_policy, expires_at_ms) =
+            (account.limiting_policy()?, account.expires_at_ms()?);
         let own_groups = account.groups.iter().flatten().map(String::as_str);
         let parent_groups = self.memberships.get(parent_name);
         let extra_groups: BTreeSet<&str> = own_groups
             .filter(|group| parent_groups.is_none_or(|groups| !groups.contains(group)))
             .collect();
-        let is_unrestricted = limit.is_none() && expires_at_ms.is_none() && extra_groups.is_empty();
-        let is_roots = parent.is_none();
+        let is_unrestricted =
+            limiting_policy.is_none() && expires_at_ms.is_none() && extra_groups.is_empty();
+        let is_parent_root = parent.is_none();
         if let Some(parent) = parent.filter(|_| is_unrestricted) {
             return self.put_key(parent, access_key, &account.secret_key, is_enabled);
         }
 
-        let iam_name = self.iam_name::<User>(access_key, notes);
+        let iam_name = self.reserve_iam_name::<User>(access_key, notes);
         let mut user = self.user_with_rights_of(&iam_name, parent_name, &extra_groups, notes)?;
-        if is_roots {
+        if is_parent_root {
             user.rights.attached = ["arn:aws:iam::aws:policy/AmazonS3FullAccess".to_owned()].into();
-            notes.push("has root's rights to buckets, but none to users or the cluster".to_owned());
+            notes.push(
+                "has full access to all buckets, but cannot manage users or the cluster".to_owned(),
+            );
         }
         if let Some(expires_at_ms) = expires_at_ms {
             let date = iso_date(expires_at_ms);
@@ -360,9 +372,9 @@ impl<'a> Planner<'a> {
             let text = policy::document(&[deny]);
             user.rights.inline.insert("expiry".to_owned(), text);
         }
-        if let Some(limit) = limit {
-            let translation = UserName::InTag
-                .translate(limit)
+        if let Some(limiting_policy) = limiting_policy {
+            let translation = UserNameSource::PrincipalTag
+                .translate(limiting_policy)
                 .context("failed to translate its policy")?;
             notes.extend(translation.notes);
             let policy_name = format!("{iam_name}+boundary");
@@ -382,20 +394,20 @@ impl<'a> Planner<'a> {
     ) -> Result<User> {
         let export = self.export;
         let mut user = User {
-            entity: self.entity("AIDA", iam_name),
+            entity: self.new_entity("AIDA", iam_name),
             ..User::default()
         };
-        let user_name = if iam_name == minio_name {
-            UserName::Own
+        let name_source = if iam_name == minio_name {
+            UserNameSource::IamName
         } else {
             let tags = &mut user.entity.tags;
             tags.insert(USER_NAME_TAG.to_owned(), minio_name.to_owned());
-            UserName::InTag
+            UserNameSource::PrincipalTag
         };
         let mut groups = extra_groups.clone();
         groups.extend(self.memberships.get(minio_name).into_iter().flatten());
         let mapping = export.user_mappings.get(minio_name);
-        if user_name == UserName::InTag {
+        if name_source == UserNameSource::PrincipalTag {
             let group_mappings = groups
                 .iter()
                 .filter_map(|name| export.group_mappings.get(*name));
@@ -403,13 +415,13 @@ impl<'a> Planner<'a> {
                 self.add_tag_variant(name);
             }
         }
-        user.rights = self.rights(mapping, user_name, notes)?;
+        user.rights = self.mapped_rights(mapping, name_source, notes)?;
         for name in groups {
             let group_name = self.group_names.get(name).cloned();
             let group_name = group_name.with_context(|| format!("its group {name} is skipped"))?;
-            // The group's own item has the notes.
-            let needed_rights = self.group_rights(name, user_name, &mut Vec::new())?;
-            if needed_rights == self.group_rights(name, UserName::Own, &mut Vec::new())? {
+            // Discard the notes: they are already reported for the group itself.
+            let needed_rights = self.group_rights(name, name_source, &mut Vec::new())?;
+            if needed_rights == self.group_rights(name, UserNameSource::IamName, &mut Vec::new())? {
                 user.groups.insert(group_name);
             } else {
                 user.rights.attached.extend(needed_rights.attached);
@@ -420,12 +432,13 @@ impl<'a> Planner<'a> {
     }
 
     /// If a policy uses the user's name, adds a copy that takes the name from [`USER_NAME_TAG`].
-    /// The copy is an item of its own, so the current item must have no changes yet.
+    /// The copy is recorded as a separate item, so call this before the current item makes any
+    /// changes.
     fn add_tag_variant(&mut self, name: &'a str) {
         let Some(policy) = self.export.policies.get(name) else {
             return;
         };
-        let Some(arn) = self.policy_arns.get(&(name, UserName::Own)) else {
+        let Some(arn) = self.policy_arns.get(&(name, UserNameSource::IamName)) else {
             return;
         };
         let iam_name = format!(
@@ -437,16 +450,22 @@ impl<'a> Planner<'a> {
                 .claimed_documents
                 .insert(document_key::<ManagedPolicy>(&iam_name))
         {
-            self.item(Kind::Policy, &iam_name, |planner, _| {
-                let arn = planner.put_policy(&iam_name, UserName::InTag.translate(policy)?.text)?;
-                planner.policy_arns.insert((name, UserName::InTag), arn);
+            self.record_item(Kind::Policy, &iam_name, |planner, _| {
+                let arn = planner.put_policy(
+                    &iam_name,
+                    UserNameSource::PrincipalTag.translate(policy)?.text,
+                )?;
+                planner
+                    .policy_arns
+                    .insert((name, UserNameSource::PrincipalTag), arn);
                 Ok(())
             });
         }
     }
 
-    /// Returns the cluster's document for `user`, if it has one with the same rights and this access
-    /// key. A user without the key is someone else, or had the key revoked.
+    /// Returns the existing IAM user of the same name, or `user` if there is none. Fails if the
+    /// existing user has different rights or lacks this access key. A user without the key is
+    /// either unrelated, or had the key revoked.
     fn existing_or_new(&self, user: User, access_key: &str) -> Result<User> {
         let Ok(existing) = self.directory.user(user.name()).cloned() else {
             self.check_absent(&user)?;
@@ -461,10 +480,10 @@ impl<'a> Planner<'a> {
                 == (&user.rights, &user.groups, &user.boundary);
         is_same
             .then_some(existing)
-            .ok_or_else(|| conflict("user", user.name()))
+            .ok_or_else(|| conflict_error("user", user.name()))
     }
 
-    /// Gives the user this access key, unless it has it.
+    /// Adds the access key to the user, unless the user already has it.
     fn put_key(
         &mut self,
         user: &mut User,
@@ -477,8 +496,8 @@ impl<'a> Planner<'a> {
         ensure!(
             (1..=ACCESS_KEY_BYTES_MAX).contains(&access_key.len())
                 && access_key.bytes().all(is_allowed),
-            "an access key must be at most {ACCESS_KEY_BYTES_MAX} ASCII characters, without \
-             spaces and any of / , = :"
+            "an access key must be at most {ACCESS_KEY_BYTES_MAX} ASCII characters, and must \
+             not contain spaces or any of / , = :"
         );
         ensure!(
             SECRET_KEY_BYTES.contains(&secret_key.len()),
@@ -489,18 +508,18 @@ impl<'a> Planner<'a> {
         if let Some(existing) = self.config.users.get(access_key) {
             ensure!(
                 user.keys.contains_key(access_key),
-                "its access key belongs to the user {} here",
+                "its access key already belongs to the user {} in this cluster",
                 existing.display_name
             );
             ensure!(
                 existing.secret_key == secret_key && existing.enabled == is_enabled,
-                "its access key exists here with another secret or status, and is left as it is"
+                "its access key already exists with a different secret or status, and was not changed"
             );
             return Ok(());
         }
         let mut updated_user = user.clone();
         updated_user.keys.insert(access_key.to_owned(), self.now_s);
-        self.put(&updated_user)?;
+        self.put_document(&updated_user)?;
         self.step.put_users.push(AccessKey {
             access_key: access_key.to_owned(),
             secret_key: secret_key.to_owned(),
@@ -519,7 +538,7 @@ impl<'a> Planner<'a> {
             created_s: self.now_s,
         };
         let policy = ManagedPolicy {
-            entity: self.entity("ANPA", name),
+            entity: self.new_entity("ANPA", name),
             description: Some("Imported from MinIO.".to_owned()),
             updated_s: self.now_s,
             versions: [(1, version)].into(),
@@ -529,24 +548,25 @@ impl<'a> Planner<'a> {
         };
         match self.directory.managed_policy(&policy.arn()) {
             Ok(existing) if existing.text() == policy.text() => {}
-            Ok(_) => return Err(conflict("policy", name)),
-            Err(_) => self.create(&policy)?,
+            Ok(_) => return Err(conflict_error("policy", name)),
+            Err(_) => self.create_document(&policy)?,
         }
         Ok(policy.arn())
     }
 
-    /// Also finds documents that the directory cannot parse, and policies under another path.
+    /// Fails if a document of this name exists, even an unparsable one or a policy with another
+    /// path.
     fn check_absent<D: Document>(&self, document: &D) -> Result<()> {
         let key = document_key::<D>(document.name());
         match self.config.identities.documents.contains_key(&key) {
-            true => Err(conflict(D::KIND, document.name())),
+            true => Err(conflict_error(D::KIND, document.name())),
             false => Ok(()),
         }
     }
 
     fn create<D: Document>(&mut self, document: &D) -> Result<()> {
         self.check_absent(document)?;
-        self.put(document)
+        self.put_document(document)
     }
 
     fn put<D: Document>(&mut self, document: &D) -> Result<()> {
@@ -564,7 +584,7 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    fn entity(&self, id_prefix: &str, name: &str) -> Entity {
+    fn new_entity(&self, id_prefix: &str, name: &str) -> Entity {
         let id = Alphanumeric.sample_string(&mut rand::rng(), 17);
         Entity {
             name: name.to_owned(),
@@ -575,8 +595,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns `name`, unless IAM does not allow it or an earlier entry has it: IAM's names ignore
-    /// case, and MinIO's do not. Names with the suffixes of generated policies are avoided, too.
+    /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `name` is
+    /// invalid in IAM, ends like a generated policy's name, or is already reserved. Names can
+    /// collide because IAM ignores case and MinIO does not.
     fn iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
         let lowercase_name = name.to_ascii_lowercase();
         let is_reserved = lowercase_name
@@ -597,11 +618,13 @@ impl<'a> Planner<'a> {
             checksum.update(b"-");
             iam_name = format!("{stem}-{:08x}", checksum.sum());
         }
-        notes.push(format!("its name here is {iam_name}"));
+        notes.push(format!("imported under the name {iam_name}"));
         iam_name
     }
 }
 
-fn conflict(kind: &str, name: &str) -> anyhow::Error {
-    anyhow!("a different {kind} named {name} exists here; delete or rename it, and import again")
+fn conflict_error(kind: &str, name: &str) -> anyhow::Error {
+    anyhow!(
+        "a different {kind} named {name} already exists in this cluster; delete or rename it, and import again"
+    )
 }

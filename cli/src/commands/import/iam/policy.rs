@@ -1,4 +1,4 @@
-//! Translates a MinIO policy into one that allows the same requests here.
+//! Translates a MinIO policy into one that allows the same requests in tenfour.
 //!
 //! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, a `Deny`
 //! is widened, and a note says so.
@@ -73,7 +73,7 @@ impl Element {
             [plain, negated].map(|list| list.map(OneOrMany::as_slice).unwrap_or_default());
         ensure!(
             plain.is_empty() || negated.is_empty(),
-            "it has both an element and its negation, such as Action and NotAction"
+            "the statement has both an element and its negation, such as Action and NotAction"
         );
         Ok(Self {
             patterns: plain.iter().chain(negated).cloned().collect(),
@@ -81,7 +81,10 @@ impl Element {
         })
     }
 
-    fn of(patterns: impl IntoIterator<Item = impl Into<String>>, is_negated: bool) -> Self {
+    fn from_patterns(
+        patterns: impl IntoIterator<Item = impl Into<String>>,
+        is_negated: bool,
+    ) -> Self {
         Self {
             patterns: patterns.into_iter().map(Into::into).collect(),
             is_negated,
@@ -101,7 +104,8 @@ impl Element {
     }
 }
 
-/// Translates `policy`. `user_name_key` is the condition key that has the MinIO user's name here.
+/// Translates `policy`. `user_name_key` is the tenfour condition key that holds the MinIO user
+/// name.
 pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translation> {
     let originals = OneOrMany::<Value>::deserialize(&policy["Statement"])?;
     let (mut statements, mut notes, mut sids) = (Vec::new(), Vec::new(), BTreeSet::new());
@@ -114,7 +118,9 @@ pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translati
             user_name_key,
             notes: Vec::new(),
         };
-        let mut translated = translator.statement(&original).with_context(context)?;
+        let mut translated = translator
+            .translate_statement(&original)
+            .with_context(context)?;
         let sid = original
             .sid
             .replace(|c: char| !c.is_ascii_alphanumeric(), "");
@@ -155,58 +161,82 @@ struct Translator<'a> {
 }
 
 impl Translator<'_> {
-    fn statement(&mut self, original: &Statement) -> Result<Vec<Value>> {
+    fn translate_statement(&mut self, original: &Statement) -> Result<Vec<Value>> {
         let minio_actions = Element::new(original.action.as_ref(), original.not_action.as_ref())?;
-        ensure!(!minio_actions.patterns.is_empty(), "it has no action");
-        let actions = self.actions(&minio_actions);
+        ensure!(
+            !minio_actions.patterns.is_empty(),
+            "the statement has no Action"
+        );
+        let actions = self.translate_actions(&minio_actions);
         if actions.patterns.is_empty() && !actions.is_negated {
             return Ok(Vec::new());
         }
         let resources = Element::new(original.resource.as_ref(), original.not_resource.as_ref())?;
         if resources.patterns.is_empty() {
-            bail!("it has no resource");
+            bail!("the statement has no Resource");
         }
-        let (Some(objects), Some(conditions)) = (
-            self.resources(&resources),
-            self.conditions(original.condition.as_ref()),
+        let (Some(object_resources), Some(conditions)) = (
+            self.translate_resources(&resources),
+            self.translate_conditions(original.condition.as_ref()),
         ) else {
             return Ok(Vec::new());
         };
-        let buckets = objects.patterns.iter().filter_map(|arn| buckets_of(arn));
-        let buckets = Element::of(buckets, objects.is_negated);
-        let both = Element::of(
-            objects.patterns.union(&buckets.patterns),
-            objects.is_negated,
+        let buckets = object_resources
+            .patterns
+            .iter()
+            .filter_map(|arn| bucket_pattern(arn));
+        let buckets = Element::from_patterns(buckets, object_resources.is_negated);
+        let combined_resources = Element::from_patterns(
+            object_resources.patterns.union(&buckets.patterns),
+            object_resources.is_negated,
         );
 
         let mut statements = Vec::new();
-        let mut add = |actions: &Element, resources: &Element, conditions: &Conditions| {
-            let mut statement = json!({ "Effect": format!("{:?}", self.effect) });
-            if !conditions.is_empty() {
-                statement["Condition"] = json!(conditions);
-            }
-            if actions.write(&mut statement, "Action")
-                && resources.write(&mut statement, "Resource")
-            {
-                statements.push(statement);
-            }
-        };
-        let is_exact = objects.patterns.iter().all(|arn| is_unambiguous(arn));
-        // `both` matches at least what the original does.
-        let is_restrictive = (self.effect == Effect::Deny) != objects.is_negated;
-        if is_exact || is_restrictive {
-            add(&actions, &both, &conditions);
+        let mut add_statement =
+            |actions: &Element, resources: &Element, conditions: &Conditions| {
+                let mut statement = json!({ "Effect": format!("{:?}", self.effect) });
+                if !conditions.is_empty() {
+                    statement["Condition"] = json!(conditions);
+                }
+                if actions.write(&mut statement, "Action")
+                    && resources.write(&mut statement, "Resource")
+                {
+                    statements.push(statement);
+                }
+            };
+        let is_exact = object_resources
+            .patterns
+            .iter()
+            .all(|arn| is_unambiguous(arn));
+        // `combined_resources` may match more than the original, which is safe if that reduces
+        // access.
+        let is_widening_safe = (self.effect == Effect::Deny) != object_resources.is_negated;
+        if is_exact || is_widening_safe {
+            add_statement(&actions, &combined_resources, &conditions);
         } else if self.effect == Effect::Deny {
-            add(&actions, &Element::of([""; 0], true), &conditions);
+            add_statement(
+                &actions,
+                &Element::from_patterns([""; 0], true),
+                &conditions,
+            );
         } else {
             let (object_actions, bucket_actions): (Actions, Actions) =
                 actions::to_allow(&actions::matching(&actions.patterns))
                     .into_iter()
                     .partition(|action| actions::is_object_action(action));
-            add(&Element::of(object_actions, false), &objects, &conditions);
-            add(&Element::of(bucket_actions, false), &buckets, &conditions);
+            add_statement(
+                &Element::from_patterns(object_actions, false),
+                &object_resources,
+                &conditions,
+            );
+            add_statement(
+                &Element::from_patterns(bucket_actions, false),
+                &buckets,
+                &conditions,
+            );
         }
-        // MinIO lets whoever may upload an object send tags with it. Only uploads have this key.
+        // In MinIO, `s3:PutObject` also allows tags on the upload. Allow tagging only for requests
+        // with the key `s3:ObjectCreationOperation`, which only uploads have.
         let has_action = |action: &str| actions.patterns.contains(action);
         if self.effect == Effect::Allow
             && has_action("s3:PutObject")
@@ -215,13 +245,13 @@ impl Translator<'_> {
             let mut conditions = conditions;
             let null_tests = conditions.entry("Null".to_owned()).or_default();
             null_tests.insert("s3:ObjectCreationOperation".to_owned(), json!(["false"]));
-            add(
-                &Element::of(["s3:PutObjectTagging"], false),
-                &objects,
+            add_statement(
+                &Element::from_patterns(["s3:PutObjectTagging"], false),
+                &object_resources,
                 &conditions,
             );
         }
-        if !is_exact && objects.is_negated && self.effect == Effect::Deny {
+        if !is_exact && object_resources.is_negated && self.effect == Effect::Deny {
             let note = "its NotResource has wildcards within a bucket's name, so it denies its \
                         actions on all resources";
             self.notes.push(note.to_owned());
@@ -229,24 +259,28 @@ impl Translator<'_> {
         Ok(statements)
     }
 
-    fn actions(&mut self, original: &Element) -> Element {
-        let listed = actions::matching(&original.patterns);
-        let covered = if original.is_negated {
-            actions::all_except(&listed)
+    fn translate_actions(&mut self, original: &Element) -> Element {
+        let listed_actions = actions::matching(&original.patterns);
+        let covered_actions = if original.is_negated {
+            actions::all_except(&listed_actions)
         } else {
-            listed.clone()
+            listed_actions.clone()
         };
         let has_pattern = |pattern: &str| original.patterns.contains(pattern);
         if self.effect == Effect::Allow {
             self.note_lost_actions(original);
         }
         match (self.effect, original.is_negated) {
-            // Here, `*` would include IAM and the cluster's administration.
-            (_, false) if has_pattern("*") || has_pattern(ALL_S3) => Element::of([ALL_S3], false),
-            (Effect::Allow, _) => Element::of(actions::to_allow(&covered), false),
+            // In tenfour, `*` would include IAM and the cluster's administration.
+            (_, false) if has_pattern("*") || has_pattern(ALL_S3) => {
+                Element::from_patterns([ALL_S3], false)
+            }
+            (Effect::Allow, _) => {
+                Element::from_patterns(actions::to_allow(&covered_actions), false)
+            }
             // A `Deny` keeps its form, so that it also covers the actions that MinIO lacks.
-            (Effect::Deny, true) => Element::of(
-                &actions::to_allow(&listed) - &actions::to_deny(&covered),
+            (Effect::Deny, true) => Element::from_patterns(
+                &actions::to_allow(&listed_actions) - &actions::to_deny(&covered_actions),
                 true,
             ),
             (Effect::Deny, false) => {
@@ -254,16 +288,17 @@ impl Translator<'_> {
                 let s3_patterns: Vec<&str> = patterns
                     .filter(|pattern| pattern.starts_with("s3:"))
                     .collect();
-                let mut denied = Element::of(actions::to_deny(&covered), false);
-                denied.patterns.retain(|action| {
+                let mut denied_actions =
+                    Element::from_patterns(actions::to_deny(&covered_actions), false);
+                denied_actions.patterns.retain(|action| {
                     !s3_patterns
                         .iter()
                         .any(|pattern| actions::matches(pattern, action))
                 });
-                denied
+                denied_actions
                     .patterns
                     .extend(s3_patterns.into_iter().map(str::to_owned));
-                denied
+                denied_actions
             }
         }
     }
@@ -287,14 +322,14 @@ impl Translator<'_> {
     }
 
     /// Returns `None` if the statement is left out.
-    fn resources(&mut self, original: &Element) -> Option<Element> {
-        let mut resources = Element::of([""; 0], original.is_negated);
+    fn translate_resources(&mut self, original: &Element) -> Option<Element> {
+        let mut resources = Element::from_patterns([""; 0], original.is_negated);
         for arn in &original.patterns {
             let arn = if arn == "*" { "arn:aws:s3:::*" } else { arn };
             let is_valid = |arn: &String| {
                 arn.starts_with(S3_ARN_PREFIX) && is_valid_statement(arn, &json!({}))
             };
-            if let Some(translated) = self.variables(arn).filter(is_valid) {
+            if let Some(translated) = self.translate_variables(arn).filter(is_valid) {
                 resources.patterns.insert(translated);
                 continue;
             }
@@ -310,13 +345,13 @@ impl Translator<'_> {
                     return None;
                 }
                 (Effect::Deny, false) => {
-                    let widened = arn
+                    let widened_arn = arn
                         .split_once("${")
                         .map(|(literal_prefix, _)| format!("{literal_prefix}*"))
                         .filter(is_valid)
                         .unwrap_or_else(|| format!("{S3_ARN_PREFIX}*"));
-                    note(&format!("the statement denies {widened}"));
-                    resources.patterns.insert(widened);
+                    note(&format!("the statement denies {widened_arn}"));
+                    resources.patterns.insert(widened_arn);
                 }
             }
         }
@@ -324,16 +359,18 @@ impl Translator<'_> {
     }
 
     /// Returns `None` if the statement is left out.
-    fn conditions(&mut self, original: Option<&Conditions>) -> Option<Conditions> {
+    fn translate_conditions(&mut self, original: Option<&Conditions>) -> Option<Conditions> {
         let mut conditions = Conditions::new();
         for (operator, tests) in original.into_iter().flatten() {
             for (key, values) in tests {
-                let translated = self.condition(operator, key, values).filter(|(key, _)| {
-                    // Both of `USER_NAME_KEYS` become the same key.
-                    conditions
-                        .get(operator)
-                        .is_none_or(|tests| !tests.contains_key(key))
-                });
+                let translated =
+                    self.translate_condition(operator, key, values)
+                        .filter(|(key, _)| {
+                            // Both of `USER_NAME_KEYS` become the same key.
+                            conditions
+                                .get(operator)
+                                .is_none_or(|tests| !tests.contains_key(key))
+                        });
                 if let Some((key, values)) = translated {
                     let tests = conditions.entry(operator.clone()).or_default();
                     tests.insert(key, values);
@@ -341,7 +378,7 @@ impl Translator<'_> {
                 }
                 let consequence = match self.effect {
                     Effect::Allow => "the statement is left out",
-                    Effect::Deny => "the statement denies regardless of it",
+                    Effect::Deny => "the statement denies without that condition",
                 };
                 self.notes.push(format!(
                     "the condition {operator} on {key} has no equivalent, so {consequence}"
@@ -354,7 +391,12 @@ impl Translator<'_> {
         Some(conditions)
     }
 
-    fn condition(&self, operator: &str, key: &str, values: &Value) -> Option<(String, Value)> {
+    fn translate_condition(
+        &self,
+        operator: &str,
+        key: &str,
+        values: &Value,
+    ) -> Option<(String, Value)> {
         let lowercase_key = key.to_ascii_lowercase();
         let is_supplied = matches!(
             availability(key),
@@ -368,7 +410,7 @@ impl Translator<'_> {
             false => (is_supplied && has_same_meaning).then_some(key)?,
         };
         let translate_value = |value: &Value| match value {
-            Value::String(text) => self.variables(text),
+            Value::String(text) => self.translate_variables(text),
             Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
             _ => None,
         };
@@ -380,7 +422,7 @@ impl Translator<'_> {
     }
 
     /// Translates the policy variables in `text`. Returns `None` if one has no equivalent.
-    fn variables(&self, text: &str) -> Option<String> {
+    fn translate_variables(&self, text: &str) -> Option<String> {
         let mut parts = text.split("${");
         let mut translated = parts.next()?.to_owned();
         for part in parts {
@@ -415,17 +457,17 @@ fn split_bucket(arn: &str) -> (&str, Option<&str>) {
 
 /// Returns a pattern for the buckets that `arn` matches in MinIO. There, the resource of a bucket
 /// is `NAME/`: `photos/*` includes the bucket `photos`, and `*-logs` matches no bucket.
-fn buckets_of(arn: &str) -> Option<&str> {
+fn bucket_pattern(arn: &str) -> Option<&str> {
     match split_bucket(arn) {
         (bucket, Some(key)) => key.bytes().all(|byte| byte == b'*').then_some(bucket),
         (bucket, None) => (bucket.ends_with('*') || !bucket.contains(['*', '?'])).then_some(bucket),
     }
 }
 
-/// Whether `arn` and [`buckets_of`] it can share a statement, without either matching a bucket or
-/// an object that `arn` does not match in MinIO.
+/// Whether a statement that lists both `arn` and its [`bucket_pattern`] matches only the buckets
+/// and objects that `arn` matches in MinIO.
 fn is_unambiguous(arn: &str) -> bool {
-    match (split_bucket(arn).1, buckets_of(arn)) {
+    match (split_bucket(arn).1, bucket_pattern(arn)) {
         (None, buckets) => buckets.is_some(),
         (Some(_), None) => true,
         (Some(key), Some(buckets)) => {
@@ -451,17 +493,17 @@ mod tests {
         json!({ "Effect": effect, "Action": [action], "Resource": [format!("{S3_ARN_PREFIX}{resource}")] })
     }
 
-    fn with(mut statement: Value, name: &str, value: Value) -> Value {
+    fn with_element(mut statement: Value, name: &str, value: Value) -> Value {
         statement[name] = value;
         statement
     }
 
     fn negated(mut statement: Value, name: &str) -> Value {
         let value = statement[name].take();
-        with(statement, &format!("Not{name}"), value)
+        with_element(statement, &format!("Not{name}"), value)
     }
 
-    fn translated(statements: &[Value]) -> Translation {
+    fn translate_statements(statements: &[Value]) -> Translation {
         translate(&json!({ "Statement": statements }), "aws:username").unwrap()
     }
 
@@ -498,7 +540,7 @@ mod tests {
             (statement("Allow", "*", "*"), true),
             (all_but_put, true),
         ] {
-            let policy = translated(&[original]);
+            let policy = translate_statements(&[original]);
             assert_eq!(allows(&policy, "s3:GetObject", "data/a"), allows_s3);
             for action in ["iam:CreateUser", "tenfour:UpdateCluster", "kms:Decrypt"] {
                 assert!(!allows(&policy, action, "data"), "{action}");
@@ -509,11 +551,11 @@ mod tests {
 
     #[test]
     fn wildcards_in_bucket_names_match_no_more_than_in_minio() {
-        let policy = translated(&[statement("Allow", "s3:*", "*-logs/*")]);
+        let policy = translate_statements(&[statement("Allow", "s3:*", "*-logs/*")]);
         assert!(allows(&policy, "s3:ListBucket", "web-logs"));
         assert!(allows(&policy, "s3:GetObjectVersion", "web-logs/a"));
         assert!(!allows(&policy, "s3:GetObject", "secret/web-logs"));
-        let policy = translated(&[statement("Allow", "s3:*", "*-logs")]);
+        let policy = translate_statements(&[statement("Allow", "s3:*", "*-logs")]);
         assert!(!allows(&policy, "s3:DeleteBucket", "web-logs"));
     }
 
@@ -522,14 +564,14 @@ mod tests {
         let allow = statement("Allow", "s3:GetObject", "data/*");
         let condition = json!({ "StringNotEquals": { "jwt:sub": ["guest"] } });
         for original in [
-            with(allow, "Condition", condition),
+            with_element(allow, "Condition", condition),
             statement("Allow", "s3:GetObject", "data/${ldap:user}*"),
             negated(
                 statement("Allow", "s3:GetObject", "${jwt:sub}/*"),
                 "Resource",
             ),
         ] {
-            let policy = translated(&[original]);
+            let policy = translate_statements(&[original]);
             assert!(!allows(&policy, "s3:GetObject", "data/a"));
             assert_eq!(policy.notes.len(), 1);
         }
@@ -540,7 +582,7 @@ mod tests {
         let deny = statement("Deny", "s3:GetObject", "data/*");
         let condition = json!({ "ForAnyValue:StringEquals": { "aws:groups": ["interns"] } });
         for original in [
-            with(deny, "Condition", condition),
+            with_element(deny, "Condition", condition),
             statement("Deny", "s3:GetObject", "data/${jwt:sub}/*"),
             negated(
                 statement("Deny", "s3:GetObject", "${jwt:sub}/*"),
@@ -548,7 +590,7 @@ mod tests {
             ),
             negated(statement("Deny", "s3:GetObject", "*-logs/*"), "Resource"),
         ] {
-            let policy = translated(&[statement("Allow", "s3:*", "*"), original]);
+            let policy = translate_statements(&[statement("Allow", "s3:*", "*"), original]);
             assert!(!allows(&policy, "s3:GetObject", "data/web-logs"));
             assert!(allows(&policy, "s3:PutObject", "data/web-logs"));
             assert_eq!(policy.notes.len(), 1);
@@ -562,7 +604,7 @@ mod tests {
             statement("Deny", "s3:Put*", "data/*"),
             negated(statement("Deny", "s3:GetObject", "data/*"), "Action"),
         ] {
-            let policy = translated(&[statement("Allow", "s3:*", "*"), deny]);
+            let policy = translate_statements(&[statement("Allow", "s3:*", "*"), deny]);
             assert!(!allows(&policy, "s3:PutBucketAcl", "data"));
             assert!(allows(&policy, "s3:GetObject", "data/a"));
             assert!(allows(&policy, "s3:PutBucketAcl", "other"));
@@ -571,7 +613,8 @@ mod tests {
 
     #[test]
     fn user_id_is_the_user_name() {
-        let policy = translated(&[statement("Allow", "s3:GetObject", "home/${aws:userid}/*")]);
+        let policy =
+            translate_statements(&[statement("Allow", "s3:GetObject", "home/${aws:userid}/*")]);
         assert!(allows(&policy, "s3:GetObject", "home/alice/a"));
         assert!(!allows(&policy, "s3:GetObject", "home/bob/a"));
     }
@@ -580,8 +623,8 @@ mod tests {
     fn text_does_not_depend_on_the_order_of_lists() {
         let text = |actions: [&str; 2], prefixes: [&str; 2]| {
             let condition = json!({ "StringLike": { "s3:prefix": prefixes } });
-            let original = with(statement("Deny", "", "*"), "Action", json!(actions));
-            translated(&[with(original, "Condition", condition)]).text
+            let original = with_element(statement("Deny", "", "*"), "Action", json!(actions));
+            translate_statements(&[with_element(original, "Condition", condition)]).text
         };
         assert_eq!(
             text(["s3:ListBucket", "s3:Put*"], ["a", "b"]),
@@ -591,7 +634,7 @@ mod tests {
 
     #[test]
     fn statement_with_an_unknown_element_is_rejected() {
-        let original = with(statement("Allow", "s3:*", "*"), "Principal", json!("bob"));
+        let original = with_element(statement("Allow", "s3:*", "*"), "Principal", json!("bob"));
         assert!(translate(&json!({ "Statement": [original] }), "aws:username").is_err());
     }
 }

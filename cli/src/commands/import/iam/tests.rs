@@ -19,18 +19,18 @@ fn user() -> Value {
     json!({ "secretKey": "secret12", "status": "enabled" })
 }
 
-fn account(parent: &str) -> Value {
+fn service_account(parent: &str) -> Value {
     json!({ "parent": parent, "secretKey": "secret12", "status": "on", "expiration": "1970-01-01T00:00:00Z" })
 }
 
 /// `alice` may read through her group, and has the service account `job`.
-fn sample() -> Value {
+fn sample_export() -> Value {
     json!({
         "policies": { "read": policy("s3:GetObject") },
         "users": { "alice": user() },
         "groups": { "staff": { "status": "enabled", "members": ["alice"] } },
         "group_mappings": { "staff": { "policy": "read" } },
-        "service_accounts": { "job": account("alice") },
+        "service_accounts": { "job": service_account("alice") },
     })
 }
 
@@ -38,7 +38,7 @@ fn sample() -> Value {
 fn import(export: &Value, config: &mut Config) -> Vec<Item> {
     let export = serde_json::from_value(export.clone()).unwrap();
     let Plan { items, steps } = plan::plan(&export, None, config, NOW_S);
-    for batch in batches(steps) {
+    for batch in merge_into_batches(steps) {
         apply(batch, config);
         let directory = directory(config);
         assert!(directory.users().all(|user| user.owner.is_none()));
@@ -64,7 +64,7 @@ fn apply(change: IdentityChange, config: &mut Config) {
     };
 }
 
-fn names(items: &[Item], outcome: Outcome) -> Vec<&str> {
+fn names_with_outcome(items: &[Item], outcome: Outcome) -> Vec<&str> {
     let items = items.iter().filter(|item| item.outcome == outcome);
     items.map(|item| item.name.as_str()).collect()
 }
@@ -89,23 +89,23 @@ fn may_read(config: &Config, access_key: &str, time: &str) -> bool {
 
 #[test]
 fn repeated_import_adds_only_what_is_new() {
-    let (mut export, mut config) = (sample(), Config::default());
+    let (mut export, mut config) = (sample_export(), Config::default());
     let items = import(&export, &mut config);
     assert_eq!(
-        names(&items, Outcome::Created),
+        names_with_outcome(&items, Outcome::Created),
         ["read", "staff", "alice", "job"]
     );
-    export["service_accounts"]["new-job"] = account("alice");
+    export["service_accounts"]["new-job"] = service_account("alice");
     let items = import(&export, &mut config);
-    assert_eq!(names(&items, Outcome::Created), ["new-job"]);
-    assert_eq!(names(&items, Outcome::Unchanged).len(), 4);
+    assert_eq!(names_with_outcome(&items, Outcome::Created), ["new-job"]);
+    assert_eq!(names_with_outcome(&items, Outcome::Unchanged).len(), 4);
     assert_eq!(directory(&config).user("alice").unwrap().keys.len(), 3);
 }
 
 #[test]
-fn what_differs_is_kept_and_its_dependents_are_skipped() {
+fn conflicting_entities_are_unchanged_and_their_dependents_are_skipped() {
     let mut config = Config::default();
-    import(&sample(), &mut config);
+    import(&sample_export(), &mut config);
     let original = config.clone();
     for (pointer, value, skipped) in [
         (
@@ -126,10 +126,10 @@ fn what_differs_is_kept_and_its_dependents_are_skipped() {
         ),
         ("/service_accounts/job/status", json!("off"), &["job"]),
     ] {
-        let mut export = sample();
+        let mut export = sample_export();
         *export.pointer_mut(pointer).unwrap() = value;
         assert_eq!(
-            names(&import(&export, &mut config), Outcome::Skipped),
+            names_with_outcome(&import(&export, &mut config), Outcome::Skipped),
             skipped
         );
         assert_eq!(config, original, "{pointer}");
@@ -157,12 +157,15 @@ fn existing_users_and_keys_are_not_taken_over() {
         &json!({ "users": { "admin": user(), "bob": user() } }),
         &mut config,
     );
-    assert_eq!(names(&items, Outcome::Skipped), ["admin", "bob"]);
+    assert_eq!(
+        names_with_outcome(&items, Outcome::Skipped),
+        ["admin", "bob"]
+    );
 }
 
 #[test]
 fn service_account_expires() {
-    let (mut export, mut config) = (sample(), Config::default());
+    let (mut export, mut config) = (sample_export(), Config::default());
     export["service_accounts"]["job"]["expiration"] = json!("2027-06-01T02:00:00+02:00");
     import(&export, &mut config);
     assert!(may_read(&config, "job", "2027-05-31T23:59:59Z"));
@@ -171,7 +174,7 @@ fn service_account_expires() {
 }
 
 #[test]
-fn doubtful_service_accounts_are_skipped() {
+fn invalid_or_unsupported_service_accounts_are_skipped() {
     for (field, value) in [
         ("expiration", json!("2020-01-01T00:00:00Z")),
         ("expiration", json!("soon")),
@@ -185,10 +188,10 @@ fn doubtful_service_accounts_are_skipped() {
             json!({ "Statement": [{ "Effect": "Maybe" }] }),
         ),
     ] {
-        let (mut export, mut config) = (sample(), Config::default());
+        let (mut export, mut config) = (sample_export(), Config::default());
         export["service_accounts"]["job"][field] = value;
         assert_eq!(
-            names(&import(&export, &mut config), Outcome::Skipped),
+            names_with_outcome(&import(&export, &mut config), Outcome::Skipped),
             ["job"],
             "{field}"
         );
@@ -205,25 +208,26 @@ fn external_identities_and_unusable_keys_are_listed() {
     });
     let items = import(&export, &mut Config::default());
     assert_eq!(
-        names(&items, Outcome::Skipped),
+        names_with_outcome(&items, Outcome::Skipped),
         ["a b", "jörg", "cn=staff", "uid=carol"]
     );
 }
 
 #[test]
 fn large_export_is_committed_in_bounded_batches() {
-    let mut export = sample();
+    let mut export = sample_export();
     for number in 0..2000 {
         export["users"][format!("user-{number}")] = user();
     }
     let parsed_export = serde_json::from_value(export.clone()).unwrap();
-    let batches = batches(plan::plan(&parsed_export, None, &Config::default(), NOW_S).steps);
+    let batches =
+        merge_into_batches(plan::plan(&parsed_export, None, &Config::default(), NOW_S).steps);
     assert!((2..10).contains(&batches.len()), "{}", batches.len());
 
     // An import that was interrupted after its first batch is completed by the next one.
     let mut config = Config::default();
     apply(batches[0].clone(), &mut config);
     let items = import(&export, &mut config);
-    assert!(names(&items, Outcome::Skipped).is_empty());
+    assert!(names_with_outcome(&items, Outcome::Skipped).is_empty());
     assert_eq!(config.users.len(), 2002);
 }

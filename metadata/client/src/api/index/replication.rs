@@ -18,7 +18,7 @@ pub enum ReplicationStatus {
     Completed,
     /// The version stays in the list of failures until it is retried or deleted.
     Failed,
-    /// The version was received from another cluster, and is never passed on.
+    /// The version was received from another cluster, and is never replicated further.
     Replica,
 }
 
@@ -65,8 +65,8 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Whether the rule applies to a version. If several do, the one with the highest priority
-    /// decides with [`Filter::includes`].
+    /// Whether the rule applies to a version. If several rules apply, [`Filter::includes`] of the
+    /// highest-priority rule decides whether the version is replicated.
     pub fn matches(&self, key: &str, attributes: &Attributes) -> bool {
         key.starts_with(&self.prefix) && self.tags.iter().all(|tag| attributes.tags.contains(tag))
     }
@@ -81,7 +81,7 @@ impl Filter {
 /// A request to queue the versions that a bucket already has.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Scan {
-    /// A group starts over when the id changes. Never 0.
+    /// A metadata group restarts its scan when the id changes. Never 0.
     pub id: u64,
     /// Highest priority first.
     pub filters: Vec<Filter>,
@@ -95,8 +95,9 @@ pub enum QueueChange {
         version: VersionId,
         change: TaskChange,
     },
-    /// Queues the next batch of existing versions. Requires the group's exact config version: from
-    /// then on, the group rejects writes that were authorized before the rules existed.
+    /// Queues the next batch of existing versions. The command's config version must equal the
+    /// group's. This ensures that the group already rejects writes that were authorized before the
+    /// rules existed.
     Scan { scan: Scan, now_ms: u64 },
     /// Records why the destination is not accepting versions; empty once it is.
     SetError(String),
@@ -107,8 +108,8 @@ pub enum QueueChange {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskChange {
-    /// Replaces a pending task's attempt, if it is still `expected` or has the same holder. Fails
-    /// with `PreconditionFailed` otherwise.
+    /// Replaces a pending task's attempt, if the stored attempt equals `expected` or has the same
+    /// holder as the new one. Fails with `PreconditionFailed` otherwise.
     Claim {
         expected: Option<Attempt>,
         attempt: Attempt,
@@ -135,7 +136,7 @@ pub struct Attempt {
     /// Other gateways leave the task alone until this time, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
     /// The id of the key's newest version at the destination before the first attempt. If the
-    /// newest version has another id now, an attempt has arrived.
+    /// newest version has another id now, an earlier attempt reached the destination.
     pub previous_id: Option<String>,
     /// The multipart upload at the destination.
     pub upload_id: Option<String>,
@@ -147,7 +148,7 @@ pub struct Task {
     pub key: ObjectKey,
     pub version: VersionId,
     pub size: u64,
-    /// Time of the oldest change that has not arrived, in milliseconds since the Unix epoch.
+    /// Time of the oldest change that is not yet replicated, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     /// Changes whenever the version's tags, retention or legal hold do.
     pub revision: u64,
@@ -156,13 +157,13 @@ pub struct Task {
     pub error: String,
 }
 
-/// A task, and the ids of related replicas at a destination that assigns its own.
+/// A task, with the related replicas' version ids if the destination assigns its own ids.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskView {
     pub task: Task,
-    /// The replica of this version.
+    /// The destination's id for this version.
     pub replica_id: Option<String>,
-    /// The replica of the key's next newer version that has one.
+    /// The destination's id for the next newer version of the key that has been replicated.
     pub newer_replica_id: Option<String>,
 }
 
@@ -189,7 +190,7 @@ pub struct TaskCount {
 }
 
 /// The state of a bucket's queue in one metadata group. After a split, both groups count all tasks
-/// until they have trimmed their rows.
+/// until each has deleted the rows that belong to the other.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationBacklog {
     pub pending: TaskCount,

@@ -15,7 +15,7 @@ use tenfour_types::{BucketId, ObjectKey, VersionId};
 /// Maximum number of tasks per response.
 const PAGE_TASKS_MAX: usize = 128;
 
-/// The second byte of a row key, which the bucket id follows.
+/// The second byte of a row key. The bucket id comes next.
 #[derive(Clone, Copy)]
 enum RowKind {
     /// `ReplicationBacklog`.
@@ -26,7 +26,7 @@ enum RowKind {
     Failed = 2,
     /// `Task::since_ms`, key, version → key, for each pending task.
     ByAge = 3,
-    /// Key, version → the version id at a destination that assigns its own.
+    /// Key, version → the destination's version id, if the destination assigns its own ids.
     ReplicaId = 4,
 }
 
@@ -65,7 +65,7 @@ impl<'a> TaskId<'a> {
         }
     }
 
-    fn of(bucket: BucketId, task: &'a Task) -> Self {
+    fn for_task(bucket: BucketId, task: &'a Task) -> Self {
         Self::new(bucket, task.key.as_str(), task.version)
     }
 
@@ -107,14 +107,14 @@ pub(super) fn insert(
     state: TaskState,
     task: &Task,
 ) -> Result<(), TableError> {
-    let task_id = TaskId::of(bucket, task);
+    let task_id = TaskId::for_task(bucket, task);
     rows::put(table, Space::State, task_id.row_key(state.into()), task)?;
     if state == TaskState::Pending {
         let age_row_key = task_id.age_row_key(task.since_ms);
         rows::put(table, Space::State, age_row_key, &task.key)?;
     }
     update_backlog(table, bucket, |backlog| {
-        let count = count_of(backlog, state);
+        let count = task_count_mut(backlog, state);
         count.versions += 1;
         count.bytes = count.bytes.saturating_add(task.size);
     })
@@ -126,7 +126,7 @@ pub(super) fn update_pending(
     bucket: BucketId,
     task: &Task,
 ) -> Result<(), TableError> {
-    let row_key = TaskId::of(bucket, task).row_key(RowKind::Pending);
+    let row_key = TaskId::for_task(bucket, task).row_key(RowKind::Pending);
     rows::put(table, Space::State, row_key, task)
 }
 
@@ -144,7 +144,7 @@ pub(super) fn take_any(
             table.remove(Space::State, &task_id.age_row_key(task.since_ms));
         }
         update_backlog(table, task_id.bucket, |backlog| {
-            let count = count_of(backlog, state);
+            let count = task_count_mut(backlog, state);
             count.versions = count.versions.saturating_sub(1);
             count.bytes = count.bytes.saturating_sub(task.size);
         })?;
@@ -153,7 +153,7 @@ pub(super) fn take_any(
     Ok(None)
 }
 
-fn count_of(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut TaskCount {
+fn task_count_mut(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut TaskCount {
     match state {
         TaskState::Pending => &mut backlog.pending,
         TaskState::Failed => &mut backlog.failed,
@@ -175,7 +175,8 @@ pub(super) fn set_replica_id(
     let row_key = task_id.row_key(RowKind::ReplicaId);
     match new_id {
         Some(new_id) => rows::put(table, Space::State, row_key, new_id)?,
-        // Look first, to leave no tombstone for each version whose replica has our id.
+        // Remove the row only if it exists. Otherwise every version that keeps its id at the
+        // destination would leave a tombstone.
         None if replica_id(table, task_id)?.is_some() => table.remove(Space::State, &row_key),
         None => {}
     }
@@ -254,13 +255,13 @@ pub(in crate::state::index) fn list_backlogs(
         rows_after(table, &prefix, after.as_deref(), BACKLOGS_MAX)?;
     let mut views = Vec::new();
     for (row_key, backlog) in backlogs {
-        let bucket = BucketId(number_at(&row_key, prefix.len())?);
+        let bucket = BucketId(read_u64_at(&row_key, prefix.len())?);
         let mut oldest_pending_ms = None;
         if backlog.pending.versions > 0 {
             let age_prefix = RowKind::ByAge.bucket_prefix(bucket);
             if let Some((row_key, _)) = rows_after::<ObjectKey>(table, &age_prefix, None, 1)?.pop()
             {
-                oldest_pending_ms = Some(number_at(&row_key, age_prefix.len())?);
+                oldest_pending_ms = Some(read_u64_at(&row_key, age_prefix.len())?);
             }
         }
         views.push(BacklogView {
@@ -272,7 +273,7 @@ pub(in crate::state::index) fn list_backlogs(
     Ok(views)
 }
 
-fn number_at(row_key: &[u8], offset: usize) -> Result<u64, TableError> {
+fn read_u64_at(row_key: &[u8], offset: usize) -> Result<u64, TableError> {
     let bytes = row_key.get(offset..).and_then(<[u8]>::first_chunk);
     bytes
         .map(|bytes| u64::from_be_bytes(*bytes))
@@ -300,7 +301,7 @@ pub(in crate::state::index) fn list_tasks(
     }
     let mut tasks = Vec::new();
     for (_, task) in listed_tasks {
-        let task_id = TaskId::of(bucket, &task);
+        let task_id = TaskId::for_task(bucket, &task);
         let prefix = RowKind::ReplicaId.key_prefix(bucket, task_id.key);
         let own_row_key = task_id.row_key(RowKind::ReplicaId);
         let newer_replica = rows_after(table, &prefix, Some(&own_row_key), 1)?.pop();
@@ -313,9 +314,9 @@ pub(in crate::state::index) fn list_tasks(
     Ok(TaskPage { tasks, next })
 }
 
-/// Returns pending tasks with their cursors. Each entry of the index by age stands for its key's
-/// oldest version that the page does not have yet, because a destination that assigns its own ids
-/// orders versions by their arrival.
+/// Returns pending tasks with their cursors. For each entry of the age index, returns the oldest
+/// pending version of that entry's key that is not yet in the page. Versions must be sent oldest
+/// first, because a destination that assigns its own ids orders them by arrival.
 fn pending_tasks(
     table: &dyn Table,
     bucket: BucketId,
@@ -328,7 +329,7 @@ fn pending_tasks(
         let last_row_key = last_row_keys.get(&key).map(Vec::as_slice);
         let Some((row_key, task)) = rows_after(table, &prefix, last_row_key, 1)?.pop() else {
             return Err(TableError::Corrupt(
-                "the replication queue's index names a task that is missing".into(),
+                "the replication queue's age index refers to a missing task".into(),
             ));
         };
         last_row_keys.insert(key, row_key);
