@@ -16,8 +16,8 @@ pub(crate) enum DiskOpenState {
     Hung,
     /// Opening failed. The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
-    /// The directory holds a different disk, of this node or another. The fields are that disk's id
-    /// and the reason.
+    /// The directory holds a different disk, of this node or another. Holds the id of the disk that
+    /// was found, and the error message.
     Misplaced(DiskId, String),
 }
 

@@ -1,11 +1,11 @@
-//! Opens a node's disks independently of each other. An open disk is served however long the others
-//! take, and the node waits for missing disks to appear.
+//! Opens a node's disks independently of each other. Each disk is served as soon as it opens,
+//! without waiting for the others. The node also waits for missing disks to appear.
 //!
 //! Opening takes seconds, or many minutes if all segment headers must be read. A disk that does not
 //! respond is marked as lost only after a long timeout, and the other disks are not affected.
 //!
-//! Invariant: a disk that appears in time is never reported as lost. This matters because a lost
-//! disk is never trusted again.
+//! Invariant: a disk that appears within `missing_disk_timeout` is never reported as lost. This
+//! matters because a lost disk is never trusted again.
 
 use crate::StartError;
 use crate::config::{DiskConfig, NodeConfig};
@@ -40,8 +40,8 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
 /// then, startup fails at once.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to wait for the other disks to open before a disk is marked lost. Opening them may show
-/// that the disk is mounted in another disk's directory.
+/// How long to wait for the other disks to open before a disk is marked lost. The supposedly lost
+/// disk may turn out to be mounted in another disk's directory.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// If more segments than this are missing from the index, they are replayed in the background while
 /// the disk is served. A crash alone never leaves this many segments unindexed.
@@ -114,11 +114,11 @@ fn describe_progress(activity: &str, progress: &Progress) -> String {
 
 /// Opens a node's disks in the background, until dropped.
 pub(crate) struct DiskOpener {
-    shared: Arc<Shared>,
+    shared: Arc<OpenerState>,
     open_tasks: JoinSet<()>,
 }
 
-struct Shared {
+struct OpenerState {
     node_state: Arc<NodeState>,
     /// The error of each disk that failed to open, by the disk's position in the configuration. One
     /// of them is reported if no disk opens.
@@ -139,7 +139,7 @@ impl DiskOpener {
     ) -> Self {
         let (node_config, on_poison_clone) = (config.clone(), Arc::clone(&on_poison));
         let open_disk = move |disk_config: &DiskConfig, progress: &Progress| {
-            open_disk_with_retries(
+            open_disk_with_fast_retries(
                 &node_config,
                 disk_config,
                 &open_device,
@@ -147,7 +147,7 @@ impl DiskOpener {
                 progress,
             )
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(OpenerState {
             node_state: Arc::clone(node_state),
             errors: parking_lot::Mutex::default(),
             open_disk: Box::new(open_disk),
@@ -156,8 +156,8 @@ impl DiskOpener {
             hung_disk_timeout: config.hung_disk_timeout.scaled(),
         });
         let mut tasks = JoinSet::new();
-        for (position, disk_config) in config.disks.iter().cloned().enumerate() {
-            tasks.spawn(Arc::clone(&shared).open_with_retries(position, disk_config));
+        for (config_index, disk_config) in config.disks.iter().cloned().enumerate() {
+            tasks.spawn(Arc::clone(&shared).open_with_retries(config_index, disk_config));
         }
         Self {
             shared,
@@ -172,19 +172,19 @@ impl DiskOpener {
         &self,
         first_disk_timeout: Duration,
     ) -> Result<(), StartError> {
-        let first_disk_open = async {
+        let straggler_timeout = async {
             self.shared.node_state.wait_for_any_open_disk().await;
             sleep(STRAGGLER_TIMEOUT.scaled()).await;
         };
         tokio::select! {
             biased;
-            () = self.shared.wait_until_settled() => self.shared.startup_error().map_or(Ok(()), Err),
-            () = first_disk_open => {
+            () = self.shared.wait_until_none_opening() => self.shared.startup_error().map_or(Ok(()), Err),
+            () = straggler_timeout => {
                 tracing::warn!(disks = ?self.opening_disks(), "some disks are slow to open; serving the others meanwhile");
                 Ok(())
             }
             () = sleep(first_disk_timeout) => {
-                tracing::warn!(disks = ?self.opening_disks(), "no disk is open yet; each will be served once it opens");
+                tracing::warn!(disks = ?self.opening_disks(), "starting the node with no disk open yet; each disk will be served once it opens");
                 Ok(())
             }
         }
@@ -192,7 +192,7 @@ impl DiskOpener {
 
     /// Resolves once every disk has failed to open. Never resolves if any disk opens.
     pub(crate) async fn wait_until_all_failed(&self) -> StartError {
-        self.shared.wait_until_settled().await;
+        self.shared.wait_until_none_opening().await;
         match self.shared.startup_error() {
             Some(error) => error,
             None => pending().await,
@@ -211,7 +211,7 @@ impl DiskOpener {
     }
 }
 
-impl Shared {
+impl OpenerState {
     /// Returns the error to report if no disk is open.
     fn startup_error(&self) -> Option<StartError> {
         if !self.node_state.open_disks().is_empty() {
@@ -220,13 +220,13 @@ impl Shared {
         let mut errors = self.errors.lock();
         let first_error = errors
             .iter()
-            .min_by_key(|(position, error)| (error.is_missing(), **position));
-        let first_position = first_error.map(|(position, _)| *position);
-        first_position.and_then(|position| errors.remove(&position))
+            .min_by_key(|(config_index, error)| (error.is_missing(), **config_index));
+        let first_config_index = first_error.map(|(config_index, _)| *config_index);
+        first_config_index.and_then(|config_index| errors.remove(&config_index))
     }
 
     /// Resolves when no disk is being opened.
-    async fn wait_until_settled(&self) {
+    async fn wait_until_none_opening(&self) {
         let is_none_opening =
             |states: &DiskOpenStates| !states.values().any(DiskOpenState::is_opening);
         // Cannot fail: `self` holds the sender.
@@ -239,7 +239,7 @@ impl Shared {
     }
 
     /// Opens a disk, retrying while it is missing, read-only or in use.
-    async fn open_with_retries(self: Arc<Self>, position: usize, disk_config: DiskConfig) {
+    async fn open_with_retries(self: Arc<Self>, config_index: usize, disk_config: DiskConfig) {
         let (mut first_read_only_at, mut is_transient) = (None, false);
         loop {
             let error = match self.open_in_thread(&disk_config, is_transient).await {
@@ -274,7 +274,7 @@ impl Shared {
                 StartError::Disk { source, .. } => DiskOpenState::OpenFailed(source.to_string()),
                 _ => DiskOpenState::OpenFailed(error.to_string()),
             };
-            self.errors.lock().insert(position, error);
+            self.errors.lock().insert(config_index, error);
             self.set_state(&disk_config, state);
             if is_lost {
                 self.mark_lost(&disk_config).await;
@@ -316,10 +316,15 @@ impl Shared {
         false
     }
 
-    /// Marks a disk as lost, unless it is found in another disk's directory. First waits briefly
-    /// for the other disks to open, since only opening them reveals such a mix-up.
+    /// Marks a disk as lost, unless the disk turns up in a directory configured for another disk.
+    /// First waits briefly for the other disks to open, since only opening them reveals such a
+    /// mix-up.
     async fn mark_lost(&self, disk_config: &DiskConfig) {
-        let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
+        let _ = timeout(
+            MISPLACED_CHECK_TIMEOUT.scaled(),
+            self.wait_until_none_opening(),
+        )
+        .await;
         let is_misplaced = |state: &DiskOpenState| matches!(state, DiskOpenState::Misplaced(found_disk, _) if *found_disk == disk_config.id);
         if !self
             .node_state
@@ -352,7 +357,7 @@ impl Shared {
             (Arc::clone(self), disk_config.clone(), Arc::clone(&progress));
         let open_fn =
             move || drop(sender.send((shared.open_disk)(&thread_disk_config, &thread_progress)));
-        let to_start_error = |source: OpenError| {
+        let into_start_error = |source: OpenError| {
             let (disk_id, dir) = (disk_config.id, disk_config.dir.clone());
             StartError::Disk {
                 disk: disk_id,
@@ -363,7 +368,7 @@ impl Shared {
         std::thread::Builder::new()
             .name(format!("open-{}", disk_config.id))
             .spawn(open_fn)
-            .map_err(|error| to_start_error(error.into()))?;
+            .map_err(|error| into_start_error(error.into()))?;
         // On a retry after a transient error, keep reporting the disk as out of service, rather
         // than as opening, until opening makes progress. Otherwise each retry would reset the
         // alert.
@@ -377,7 +382,7 @@ impl Shared {
             if let Ok(result) = timeout(FAST_RETRY_INTERVAL, &mut receiver).await {
                 return result
                     .map_err(|_| StartError::Panicked)?
-                    .map_err(to_start_error);
+                    .map_err(into_start_error);
             }
         }
         self.set_state(disk_config, DiskOpenState::Opening(Arc::clone(&progress)));
@@ -387,7 +392,7 @@ impl Shared {
                 Ok(result) => {
                     return result
                         .map_err(|_| StartError::Panicked)?
-                        .map_err(to_start_error);
+                        .map_err(into_start_error);
                 }
                 Err(_) if !is_lost && progress.step_count() == last_step_count => {
                     tracing::error!(
@@ -415,7 +420,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-fn open_disk_with_retries<D: Disk>(
+fn open_disk_with_fast_retries<D: Disk>(
     config: &NodeConfig,
     disk_config: &DiskConfig,
     open_device: &impl Fn(&DiskConfig) -> io::Result<D>,

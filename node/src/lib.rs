@@ -142,8 +142,8 @@ impl Node {
     }
 
     /// Returns the disks that failed to open, with the reasons. Disks whose shards are lost also
-    /// appear in [`Node::watch_poisoned_disks`]. The others need to be mounted, or need a corrected
-    /// configuration and a restart.
+    /// appear in [`Node::watch_poisoned_disks`]. The other disks need to be mounted, or need a
+    /// corrected configuration and a restart.
     pub fn unopened_disks(&self) -> Vec<(DiskId, String)> {
         let failed_disks = self
             .offline_disks()
@@ -171,7 +171,8 @@ impl Node {
         disk_ids.collect()
     }
 
-    /// Returns the configured disks that are not served, with their directories and the reasons.
+    /// Returns the configured disks that are not fully in service, with their directories and the
+    /// reasons.
     pub fn offline_disks(&self) -> Vec<OfflineDisk> {
         disks::offline_disks(&self.config, &self.state)
     }
@@ -204,8 +205,8 @@ impl Node {
     }
 
     /// Applies a newer cluster map; older maps are ignored. From then on, disks that the map marks
-    /// out stop serving. A request based on an older map is rejected if executing it would be
-    /// wasted work.
+    /// out stop serving. A request based on an older map is rejected if the map change affects it
+    /// (see `service::epoch_check`).
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map(map);
     }
@@ -323,8 +324,9 @@ impl StartError {
         matches!(self, Self::Disk { source, .. } if source.is_read_only())
     }
 
-    /// Returns whether the error is a missing disk. For an error from [`Node::start`], all disks
-    /// are then missing, as when they are not mounted yet. [`wait_for_any_disk`] waits for them.
+    /// Returns whether the error reports a missing disk. [`Node::start`] returns such an error only
+    /// if all disks are missing, for example because they are not mounted yet.
+    /// [`wait_for_any_disk`] waits for them.
     pub fn is_missing(&self) -> bool {
         matches!(
             self,

@@ -1,9 +1,9 @@
 //! Reads a cluster's disks without the metadata service, mainly to recover metadata backups.
 //!
 //! Disks are read directly from their directories while no node runs, or through nodes that are
-//! waiting for metadata. Shards are used wherever they are, and any four of a stripe may be
-//! missing. This module writes no records, and verifies everything that it
-//! reads: shards by their digests, backup chunks with the cluster key.
+//! waiting for metadata. Shards are read from whichever disk holds them, and up to four shards of a
+//! stripe may be missing. This module writes no records, and verifies everything that it reads:
+//! shards by their digests, backup chunks with the cluster key.
 
 mod discovery;
 mod nodes;
@@ -77,7 +77,7 @@ pub struct RecoveryDisks {
 #[derive(Debug, Error)]
 pub enum RecoveryError {
     /// More than four shards are missing or damaged.
-    #[error("only {readable_shards} of its {} shards are readable; {} are required", .shape.total_shards(), .shape.data_shards())]
+    #[error("only {readable_shards} of the stripe's {} shards are readable; {} are required", .shape.total_shards(), .shape.data_shards())]
     TooFewShards {
         readable_shards: usize,
         shape: Shape,
@@ -95,7 +95,8 @@ pub enum RecoveryError {
 pub struct FoundBackup {
     /// The newest backup has the highest number.
     pub number: u64,
-    /// The backup, if it is complete. An incremental one also needs its ancestors.
+    /// The backup, if it is complete. Restoring an incremental backup also requires the backups
+    /// that it is based on.
     pub backup: Result<Backup, IncompleteBackup>,
 }
 
@@ -109,7 +110,7 @@ pub enum IncompleteBackup {
     #[error("failed to read the backup's catalogue: {0}")]
     Catalogue(#[from] RecoveryError),
     /// Some chunks have too few shards on the available disks.
-    #[error("{chunks} of its chunks have too few shards on these disks")]
+    #[error("{chunks} of the backup's chunks have too few shards on the available disks")]
     Missing { chunks: usize },
 }
 
@@ -176,12 +177,17 @@ impl RecoveryDisks {
         let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe, shape)?)
             .map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Seal)?;
-        let is_lost = |stripe: &StripeId| {
+        let is_unrecoverable = |stripe: &StripeId| {
             shard_masks
                 .get(&with_shape(*stripe, shape))
                 .is_none_or(|shard_mask| (shard_mask.count_ones() as usize) < shape.data_shards())
         };
-        match backup.catalogue.chunk_stripe_ids().filter(is_lost).count() {
+        match backup
+            .catalogue
+            .chunk_stripe_ids()
+            .filter(is_unrecoverable)
+            .count()
+        {
             0 => Ok(backup),
             missing_chunk_count => Err(IncompleteBackup::Missing {
                 chunks: missing_chunk_count,
@@ -189,8 +195,9 @@ impl RecoveryDisks {
         }
     }
 
-    /// Returns the shape of a backup's stripes, as the id of its first chunk on any disk gives it.
-    /// It is never guessed from the shards that are left, which would take lost ones for omitted.
+    /// Returns the shape of a backup's stripes, which is encoded in the stripe id of each chunk.
+    /// The shape is never inferred from the surviving shards, because a stripe with lost shards
+    /// would look like a shortened stripe.
     fn backup_shape(&self, number: u64) -> Shape {
         let first_chunks = self
             .sources
@@ -226,10 +233,10 @@ impl RecoveryDisks {
         let mut used_ids = UsedIds::default();
         for source in &self.sources {
             used_ids.disks.push(source.id());
-            let mut next_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
+            let mut next_start_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
             // Read only the first stripe of each lease and of each backup, since each may have
             // millions of stripes.
-            while let Some(start_stripe) = next_stripe.take()
+            while let Some(start_stripe) = next_start_stripe.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
                     ..
@@ -246,7 +253,7 @@ impl RecoveryDisks {
                     }
                     .to_bytes(),
                 );
-                next_stripe = last_id_of_lease
+                next_start_stripe = last_id_of_lease
                     .checked_add(1)
                     .map(|next_id| StripeId::from_bytes(next_id.to_be_bytes()));
             }

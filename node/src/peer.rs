@@ -1,8 +1,8 @@
 //! A connection for fetching shards from another node. The other node writes each shard, with an
 //! RDMA WRITE, into memory granted for that request.
 //!
-//! Invariants: no data is read before its grant is sealed, and a connection is not reused after a
-//! request has timed out.
+//! Invariants: no data is read before its grant is sealed (revoked, so that the peer can no longer
+//! write), and a connection is not reused after a request has timed out.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -46,14 +46,14 @@ pub(crate) enum PeerError {
     Connect(#[from] ConnectError),
     #[error("the node at this address is not the expected node, or belongs to another cluster")]
     WrongNode,
-    #[error("unexpected first message from the node")]
+    #[error("the node's first message after connecting was missing or unexpected")]
     UnexpectedMessage,
 }
 
 pub(crate) struct Peer {
     node: NodeId,
     connection: Connection,
-    pending: Arc<Mutex<PendingRequests>>,
+    pending_requests: Arc<Mutex<PendingRequests>>,
     receiver_task: JoinHandle<()>,
 }
 
@@ -89,16 +89,18 @@ impl Peer {
                 if matches!(FromNode::from_bytes(&message), Ok(FromNode::Slots { .. })) => {}
             _ => return Err(PeerError::UnexpectedMessage),
         }
-        let pending = Arc::new(Mutex::new(PendingRequests {
+        let pending_requests = Arc::new(Mutex::new(PendingRequests {
             last_id: 0,
             response_senders: Some(HashMap::new()),
         }));
-        let receiver_task =
-            tokio::spawn(receive_responses(connection.clone(), Arc::clone(&pending)));
+        let receiver_task = tokio::spawn(receive_responses(
+            connection.clone(),
+            Arc::clone(&pending_requests),
+        ));
         Ok(Self {
             node,
             connection,
-            pending,
+            pending_requests,
             receiver_task,
         })
     }
@@ -108,7 +110,7 @@ impl Peer {
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        self.pending.lock().response_senders.is_some()
+        self.pending_requests.lock().response_senders.is_some()
     }
 
     /// Fetches a shard's whole payload into `range` of `buffer`. `make_request` builds the request
@@ -144,8 +146,10 @@ impl Peer {
         make_request: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, FetchError> {
         let (sender, receiver) = oneshot::channel();
-        let request_id = self.register(sender).ok_or(FetchError::ConnectionLost)?;
-        let exchange = async {
+        let request_id = self
+            .register_request(sender)
+            .ok_or(FetchError::ConnectionLost)?;
+        let round_trip = async {
             let post_result = self
                 .connection
                 .post_send(Bytes::from(make_request(request_id).to_bytes()))
@@ -153,19 +157,19 @@ impl Peer {
             drop(post_result.map_err(|_| FetchError::ConnectionLost)?);
             receiver.await.map_err(|_| FetchError::ConnectionLost)
         };
-        timeout(response_timeout.scaled(), exchange)
+        timeout(response_timeout.scaled(), round_trip)
             .await
             .unwrap_or_else(|_| {
-                self.pending.lock().response_senders = None;
+                self.pending_requests.lock().response_senders = None;
                 Err(FetchError::ConnectionLost)
             })
     }
 
-    fn register(&self, response_sender: oneshot::Sender<FromNode>) -> Option<u32> {
-        let mut pending = self.pending.lock();
-        pending.last_id = pending.last_id.wrapping_add(1);
-        let request_id = pending.last_id;
-        pending
+    fn register_request(&self, response_sender: oneshot::Sender<FromNode>) -> Option<u32> {
+        let mut pending_requests = self.pending_requests.lock();
+        pending_requests.last_id = pending_requests.last_id.wrapping_add(1);
+        let request_id = pending_requests.last_id;
+        pending_requests
             .response_senders
             .as_mut()?
             .insert(request_id, response_sender);
@@ -174,7 +178,7 @@ impl Peer {
 
     /// Closes the connection, failing all pending requests.
     pub(crate) async fn close(&self) {
-        self.pending.lock().response_senders = None;
+        self.pending_requests.lock().response_senders = None;
         self.connection.close().await;
     }
 }
@@ -186,7 +190,7 @@ impl Drop for Peer {
 }
 
 /// Dispatches responses until the connection ends, or the node sends an unexpected message.
-async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingRequests>>) {
+async fn receive_responses(connection: Connection, pending_requests: Arc<Mutex<PendingRequests>>) {
     while let Ok(Received::Message(message)) = connection.recv().await {
         let Ok(response) = FromNode::from_bytes(&message) else {
             break;
@@ -194,13 +198,13 @@ async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingReq
         let Some(request_id) = response.request_id() else {
             break;
         };
-        let sender = pending
+        let sender = pending_requests
             .lock()
             .response_senders
             .as_mut()
             .and_then(|senders| senders.remove(&request_id));
-        // The caller may have been cancelled.
+        // Ignore send errors: the request may have been cancelled.
         sender.map(|sender| sender.send(response));
     }
-    pending.lock().response_senders = None;
+    pending_requests.lock().response_senders = None;
 }

@@ -49,8 +49,8 @@ pub(crate) async fn fetch_row(
 }
 
 /// Returns whether a full scan is cheaper for the metadata service than a query by selector. For
-/// each page, a query by selector reads from every selected placement group. With many groups, it
-/// discards thousands of entries per page.
+/// each page, a query by selector reads from every selected placement group. If many groups are
+/// selected, the query discards thousands of entries per page.
 fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
     let selected_group_count = selectors
         .iter()

@@ -1,9 +1,8 @@
 //! The interface between the admin API and the operators' commands (`tenfour status`, `top` and
 //! `admin`).
 //!
-//! The commands are implemented once, in the program that also has the command line, which passes
-//! them to its gateway as [`Commands`]. This crate authenticates, authorizes and audits each call,
-//! and sends its [`Event`]s to the client.
+//! The `cli` crate implements the commands, and passes them to the gateway as [`Commands`]. This
+//! crate authenticates, authorizes and audits each call, and sends its [`Event`]s to the client.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -11,8 +10,8 @@ use std::pin::Pin;
 
 /// The path below which each command is served, as in `/-/admin/v1/commands/admin/node/drain`.
 pub const PATH_PREFIX: &str = "/-/admin/v1/commands/";
-/// The media type with which a client asks for a command's events, one line of JSON each, instead
-/// of only its result. Empty lines keep the connection alive.
+/// A client accepts this media type to receive all of a command's events, not just its result. Each
+/// event is one line of JSON. Empty lines keep the connection alive.
 pub const EVENT_STREAM: &str = "application/x-ndjson";
 
 /// The commands that a gateway can run.
@@ -27,7 +26,7 @@ pub trait Commands: Send + Sync + std::fmt::Debug {
     fn openapi_paths(&self) -> Map<String, Value>;
 }
 
-/// Why a call cannot be run.
+/// Why a command request is invalid.
 #[derive(Debug)]
 pub enum InvalidCommand {
     Unknown,
@@ -39,11 +38,11 @@ pub type EventSink = Box<dyn Fn(Event) + Send + Sync>;
 /// A running command. It has a thread of its own, and is dropped if the client disconnects.
 pub type CommandFuture = Pin<Box<dyn Future<Output = Outcome>>>;
 
-/// A valid call that is not yet authorized.
+/// A command whose arguments are valid, but that has not been authorized yet.
 pub struct PreparedCommand {
-    /// The IAM action that the caller must be allowed.
+    /// The IAM action that the command requires.
     pub action: &'static str,
-    /// The `iam:` actions that the caller must also be allowed, on the resource `*`.
+    /// Additional `iam:` actions that the command requires on the resource `*`.
     pub additional_actions: &'static [&'static str],
     /// The arguments without secrets, for the audit log.
     pub audited_arguments: Map<String, Value>,

@@ -78,8 +78,8 @@ pub trait Engine: Send {
     /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined.
     /// Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
     fn write(&mut self, file: &Self::File, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
-    /// Extends the file, which must end at `start`, with space that reads as zeroes, without
-    /// writing them. Fails with `Unsupported` if the file system cannot do that.
+    /// Extends the file, which must end at `start`, to `end`. The new range reads as zeroes, but no
+    /// zeroes are written. Fails with `Unsupported` if the file system cannot do that.
     fn allocate(&mut self, file: &Self::File, start: u64, end: u64) -> io::Result<()>;
     /// Reads each range completely, or sets that range's `result` to an error. A range beyond the
     /// end of the file fails with `UnexpectedEof`.
@@ -126,11 +126,11 @@ pub(crate) fn write_zeroes<E: Engine>(
     end: u64,
 ) -> io::Result<()> {
     let mut parts: Vec<&[u8]> = Vec::new();
-    let mut remaining = end.saturating_sub(start);
-    while remaining > 0 {
-        let part_len = remaining.min(zeroes.len() as u64);
+    let mut remaining_bytes = end.saturating_sub(start);
+    while remaining_bytes > 0 {
+        let part_len = remaining_bytes.min(zeroes.len() as u64);
         parts.push(zeroes.get(..part_len as usize).unwrap_or_default());
-        remaining -= part_len;
+        remaining_bytes -= part_len;
     }
     engine.write(file, start, &parts)
 }

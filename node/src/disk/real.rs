@@ -48,7 +48,8 @@ impl RealDisk {
 
     /// Opens the directory without `O_DIRECT` or `io_uring`, even if they are supported.
     pub fn open_buffered(dir: &Path) -> io::Result<Self> {
-        dir.read_dir().map_err(|error| with_path(dir, error))?;
+        dir.read_dir()
+            .map_err(|error| add_path_to_permission_error(dir, error))?;
         Ok(Self {
             dir: dir.to_owned(),
             io_mode: IoMode {
@@ -93,7 +94,7 @@ impl Disk for RealDisk {
         };
         self.dir
             .read_dir()
-            .map_err(|error| with_path(&self.dir, error))?
+            .map_err(|error| add_path_to_permission_error(&self.dir, error))?
             .map(entry_name)
             .collect()
     }
@@ -108,7 +109,8 @@ impl Disk for RealDisk {
     }
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
         let path = self.dir.join(name);
-        let metadata = std::fs::metadata(&path).map_err(|error| with_path(&path, error))?;
+        let metadata =
+            std::fs::metadata(&path).map_err(|error| add_path_to_permission_error(&path, error))?;
         Ok(FileIdentity {
             device: metadata.dev(),
             inode: metadata.ino(),
@@ -233,11 +235,11 @@ fn open_read_write(path: &Path, flags: OFlags) -> io::Result<File> {
     let result = rustix::fs::open(path, flags | OFlags::RDWR | OFlags::CLOEXEC, mode);
     result
         .map(File::from)
-        .map_err(|error| with_path(path, error.into()))
+        .map_err(|error| add_path_to_permission_error(path, error.into()))
 }
 
 /// Adds the path to permission errors, so that the operator knows which file to fix.
-fn with_path(path: &Path, error: io::Error) -> io::Error {
+fn add_path_to_permission_error(path: &Path, error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::PermissionDenied => io::Error::new(
             ErrorKind::PermissionDenied,

@@ -29,8 +29,8 @@ pub(super) struct ReadRange<'a> {
 
 impl Ring {
     /// Returns a ring if the kernel permits one and supports reads on it. Rings appeared in Linux
-    /// 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)). On the kernels in
-    /// between, every read fails with `EINVAL`, which would be mistaken for a damaged disk.
+    /// 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)). On Linux 5.1 to 5.5,
+    /// every read fails with `EINVAL`, which would be mistaken for a damaged disk.
     pub(super) fn new() -> Option<Self> {
         let (ring, mut probe) = (IoUring::new(QUEUE_DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
@@ -49,9 +49,9 @@ impl Ring {
                     .build()
             })
             .collect();
-        // SAFETY: the ranges' memory is borrowed exclusively until `run` returns, which is after
+        // SAFETY: the ranges' memory is borrowed exclusively until `submit_and_wait_all` returns, which is after
         // the last completion.
-        unsafe { self.run(entries.into_iter(), &mut results) };
+        unsafe { self.submit_and_wait_all(entries.into_iter(), &mut results) };
         for (range, result) in ranges.iter_mut().zip(results) {
             *range.result = match usize::try_from(result) {
                 Ok(bytes_read) if bytes_read == range.buffer.len() => Ok(()),
@@ -70,7 +70,7 @@ impl Ring {
     /// # Safety
     /// Until this returns, the memory that the entries point to must stay valid, and nothing else
     /// may access the memory that they write.
-    unsafe fn run(
+    unsafe fn submit_and_wait_all(
         &mut self,
         mut entries: impl Iterator<Item = io_uring::squeue::Entry>,
         results: &mut [i32],
@@ -144,10 +144,10 @@ mod tests {
         // A sandbox may forbid rings entirely.
         if let Ok(ring) = IoUring::new(1) {
             let mut probe = Probe::new();
-            let is_probed = ring.submitter().register_probe(&mut probe).is_ok();
+            let probe_succeeded = ring.submitter().register_probe(&mut probe).is_ok();
             assert_eq!(
                 Ring::new().is_some(),
-                is_probed && supports_read_opcode(&probe)
+                probe_succeeded && supports_read_opcode(&probe)
             );
         }
     }

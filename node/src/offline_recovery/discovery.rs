@@ -22,7 +22,7 @@ pub struct DiscoveredCluster {
 
 /// Asks the seed nodes for their stored topology, then asks the nodes listed in the newest
 /// topology, and so on until no new address is found. One seed is enough even if its topology is
-/// stale, provided that it lists a node that still exists.
+/// stale, provided that the topology lists a node that still exists.
 pub async fn discover(
     cluster: ClusterId,
     cluster_key: &ClusterKey,
@@ -97,7 +97,7 @@ async fn query_topology(
         .iter()
         .filter(|endpoint| domain.supports(endpoint.provider()))
     {
-        // Unreachable nodes are reported when their disks are listed.
+        // Ignore the error: `RecoveryDisks::from_nodes` reports unreachable nodes later.
         let Ok(peer) = Peer::connect(domain, endpoint, &hello).await else {
             continue;
         };
@@ -140,7 +140,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([1; 16]);
 
-    fn key() -> ClusterKey {
+    fn cluster_key() -> ClusterKey {
         ClusterKey::from_bytes([3; 32])
     }
 
@@ -158,7 +158,7 @@ mod tests {
             disks: vec![disk],
             staging_bytes: STAGING_BYTES_MIN,
             segment_bytes: 8 << 20,
-            ..NodeConfig::new(CLUSTER, key(), NodeId(id))
+            ..NodeConfig::new(CLUSTER, cluster_key(), NodeId(id))
         };
         Node::start(config).await.unwrap()
     }
@@ -196,7 +196,7 @@ mod tests {
             .unwrap();
 
         let seed = NodeAddress::new("seed".to_owned(), nodes[0].endpoints().to_vec());
-        let discovered = discover(CLUSTER, &key(), vec![seed]).await.unwrap();
+        let discovered = discover(CLUSTER, &cluster_key(), vec![seed]).await.unwrap();
         let names: Vec<&str> = discovered
             .nodes
             .iter()

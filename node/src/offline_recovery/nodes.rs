@@ -39,8 +39,8 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// Creates an address from a node's endpoints. Unix sockets are used only if there is nothing
-    /// else, since they work only on the node's own host.
+    /// Creates an address from a node's endpoints. Unix sockets are used only if the node has no
+    /// network endpoint, since they work only on the node's own host.
     pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
         let (unix_sockets, mut network_endpoints): (Vec<_>, Vec<_>) = endpoints
             .into_iter()
@@ -131,7 +131,7 @@ pub(super) fn open_domain_for(
 #[derive(Debug, thiserror::Error)]
 enum NodeError {
     #[error("none of the node's endpoints is usable from this host")]
-    NoRoute,
+    NoUsableEndpoint,
     #[error(
         "failed to connect to {endpoint}: {error}. A node accepts recovery connections only after \
          it has run for 10 s without the metadata service, and only if it runs the same version \
@@ -142,13 +142,13 @@ enum NodeError {
     Fetch(#[from] FetchError),
 }
 
-/// Returns a node's readable disks, and the errors of the others.
+/// Returns a node's readable disks, and an error message for each unreadable disk.
 async fn list_disks(
     domain: &Domain,
     cluster: ClusterId,
     address: &NodeAddress,
 ) -> Result<(Vec<RemoteDisk>, Vec<String>), NodeError> {
-    let (hello, mut last_error) = (Hello::to_any_node(cluster), NodeError::NoRoute);
+    let (hello, mut last_error) = (Hello::to_any_node(cluster), NodeError::NoUsableEndpoint);
     for endpoint in address
         .endpoints
         .iter()
@@ -187,7 +187,7 @@ async fn list_disks(
             }
         });
         let statuses = status_request.await?.into_iter();
-        let probes = statuses.map(|DiskStatus { disk: disk_id, .. }| {
+        let disk_probes = statuses.map(|DiskStatus { disk: disk_id, .. }| {
             let remote_disk = RemoteDisk {
                 node: Arc::clone(&node),
                 id: disk_id,
@@ -202,10 +202,12 @@ async fn list_disks(
                 }
             }
         });
-        let (successes, failures): (Vec<_>, Vec<_>) =
-            join_all(probes).await.into_iter().partition(Result::is_ok);
+        let (readable_disks, failures): (Vec<_>, Vec<_>) = join_all(disk_probes)
+            .await
+            .into_iter()
+            .partition(Result::is_ok);
         return Ok((
-            successes.into_iter().flatten().collect(),
+            readable_disks.into_iter().flatten().collect(),
             failures.into_iter().filter_map(Result::err).collect(),
         ));
     }
@@ -350,14 +352,14 @@ impl RemoteDisk {
                 bytes: payload_bytes,
                 destination,
             };
-            let (memory, table) = peer
+            let (memory, checksum_table) = peer
                 .fetch(memory, 0..payload_len, RESPONSE_TIMEOUT, make_request)
                 .await?;
             let payload = memory.get(..payload_len).ok_or(FetchError::WrongShard)?;
-            let is_expected = table.payload_bytes == payload_bytes
-                && shard_digest(stripe, index, payload_bytes, &table.block_sums) == digest
-                && verify_blocks(payload, 0, &table.block_sums).is_ok();
-            if is_expected {
+            let is_intact = checksum_table.payload_bytes == payload_bytes
+                && shard_digest(stripe, index, payload_bytes, &checksum_table.block_sums) == digest
+                && verify_blocks(payload, 0, &checksum_table.block_sums).is_ok();
+            if is_intact {
                 Ok(payload.to_vec())
             } else {
                 Err(FetchError::WrongShard)

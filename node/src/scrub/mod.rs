@@ -2,8 +2,9 @@
 //! stripe needs the shard.
 //!
 //! Each disk has its own scrubber. A cycle first compares the stripe table with the disk's index,
-//! to find missing shards. It then reads every indexed copy, to find damaged ones. Bad shards are
-//! marked in the disk's store ([`DiskStore::damaged_keys`]), where repair picks them up.
+//! to find missing shards. It then reads every indexed copy, to find damaged ones. Missing and
+//! damaged shards are recorded in the disk's store ([`DiskStore::damaged_keys`]), where repair
+//! picks them up.
 //!
 //! A scheduled cycle is spread over most of [`ScrubConfig::cycle`]. A cycle that an operator
 //! requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a disk serves

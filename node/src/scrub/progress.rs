@@ -24,10 +24,10 @@ pub(super) struct Counters(Mutex<BTreeMap<DiskId, DiskCounters>>);
 struct DiskCounters {
     state: ScrubState,
     bytes_to_read: u64,
-    intact: u64,
-    damaged: u64,
+    intact_count: u64,
+    damaged_count: u64,
     unreadable_count: u64,
-    missing: u64,
+    missing_count: u64,
 }
 
 impl Counters {
@@ -39,16 +39,16 @@ impl Counters {
     }
 
     pub(super) fn record_intact(&self, disk: DiskId) {
-        self.0.lock().entry(disk).or_default().intact += 1;
+        self.0.lock().entry(disk).or_default().intact_count += 1;
     }
 
     pub(super) fn record_finding(&self, disk: DiskId, finding: Finding) {
         let mut counters_by_disk = self.0.lock();
         let disk_counters = counters_by_disk.entry(disk).or_default();
         match finding {
-            Finding::Damaged => disk_counters.damaged += 1,
+            Finding::Damaged => disk_counters.damaged_count += 1,
             Finding::Unreadable => disk_counters.unreadable_count += 1,
-            Finding::Missing => disk_counters.missing += 1,
+            Finding::Missing => disk_counters.missing_count += 1,
         }
     }
 
@@ -57,7 +57,7 @@ impl Counters {
     pub(super) fn progress(
         &self,
         latest_request_number: u64,
-        is_serving: impl Fn(DiskId) -> bool,
+        is_in_service: impl Fn(DiskId) -> bool,
     ) -> ScrubProgress {
         let counters_by_disk = self.0.lock();
         let mut total = ScrubProgress {
@@ -66,11 +66,11 @@ impl Counters {
             ..ScrubProgress::default()
         };
         for (disk, disk_counters) in counters_by_disk.iter() {
-            total.intact += disk_counters.intact;
-            total.damaged += disk_counters.damaged;
+            total.intact += disk_counters.intact_count;
+            total.damaged += disk_counters.damaged_count;
             total.unreadable += disk_counters.unreadable_count;
-            total.missing += disk_counters.missing;
-            if !is_serving(*disk) {
+            total.missing += disk_counters.missing_count;
+            if !is_in_service(*disk) {
                 continue;
             }
             let state = &disk_counters.state;

@@ -16,7 +16,7 @@ const FORMAT_VERSION: u8 = 2;
 pub(super) enum Phase {
     /// The stripe table is being compared with the disk's index.
     CompareTable,
-    /// The copies are being verified in key order. Holds the key of the last one verified, if any.
+    /// The copies are being verified in key order. Holds the key of the last verified copy, if any.
     VerifyCopies(Option<ShardKey>),
     /// No cycle is running.
     #[default]
@@ -59,12 +59,12 @@ impl ScrubState {
         latest_request_number: u64,
         cycle_period: Option<Duration>,
     ) -> bool {
-        let is_scheduled = |cycle_period: Duration| match self.last_cycle_end_s {
+        let is_schedule_due = |cycle_period: Duration| match self.last_cycle_end_s {
             Some(_) => self.uptime_s >= self.cycle_start_s + cycle_period.as_secs(),
             None => self.uptime_s >= first_cycle_delay(disk, cycle_period).as_secs(),
         };
         latest_request_number > self.request_number
-            || (self.phase == Phase::Idle && cycle_period.is_some_and(is_scheduled))
+            || (self.phase == Phase::Idle && cycle_period.is_some_and(is_schedule_due))
     }
 
     pub(super) fn start_cycle(&mut self, latest_request_number: u64, next_sequence: u64) {
@@ -121,7 +121,8 @@ impl ScrubState {
             rest = tail;
             Some(u64::from_le_bytes(*number))
         };
-        let (uptime_s, cycle_start_s, raw_ended_s) = (next_u64()?, next_u64()?, next_u64()?);
+        let (uptime_s, cycle_start_s, encoded_cycle_end_s) =
+            (next_u64()?, next_u64()?, next_u64()?);
         let (request_number, completed_request_number, bytes_read, sequence_limit) =
             (next_u64()?, next_u64()?, next_u64()?, next_u64()?);
         let phase = match rest.split_first()? {
@@ -131,7 +132,7 @@ impl ScrubState {
             (2, key) => Phase::VerifyCopies(Some(ShardKey::from_bytes(key)?)),
             _ => return None,
         };
-        let last_cycle_end_s = Some(raw_ended_s).filter(|end_s| *end_s != u64::MAX);
+        let last_cycle_end_s = Some(encoded_cycle_end_s).filter(|end_s| *end_s != u64::MAX);
         Some(Self {
             phase,
             uptime_s,

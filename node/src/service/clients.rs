@@ -3,7 +3,7 @@
 //! Clients share no memory, listener or protection domain with the cluster's traffic. A client is
 //! admitted with a gateway's ticket, is granted no memory, and is disconnected if it sends
 //! anything. An `shm` client maps its connection's whole pool, so it gets a private pool, which
-//! only ever holds verified bytes that were ordered for that client.
+//! only ever holds verified bytes that a gateway requested for that client.
 
 use super::session::wait_for_stop;
 use crate::StartError;
@@ -28,7 +28,7 @@ use tokio::time::sleep;
 
 /// Maximum number of client connections per listener.
 const CONNECTIONS_MAX: usize = 2048;
-/// Maximum number of connections with one ticket: one in use, and one that replaces it.
+/// Maximum number of connections with one ticket: the current connection and its replacement.
 const CONNECTIONS_PER_SESSION_MAX: usize = 2;
 /// Maximum number of chunks that are held in memory for one client. This limits the memory that a
 /// stalled client withholds from the others.
@@ -47,7 +47,7 @@ pub(super) struct Client {
     was_used: AtomicBool,
 }
 
-/// A node's means of reaching clients.
+/// The connections and memory through which a node sends direct reads to clients.
 pub(super) struct Clients {
     pub(super) access: ClientAccess,
     /// Set if the node serves dynamically connected (DC) targets.
@@ -63,11 +63,11 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Registers the memory for clients, and binds the listeners. Without `client_listen` and
-    /// `client_dc_bytes`, does neither.
+    /// Registers the memory for clients, and binds the listeners. Does nothing if neither
+    /// `client_listen` nor `client_dc_bytes` is set.
     pub(super) async fn open(config: &NodeConfig) -> Result<(Self, Vec<Listener>), StartError> {
         let (providers, optional_providers) = all_and_optional_providers(&config.client_listen);
-        let private_bytes = if providers.contains(&Provider::Shm) {
+        let private_pools_bytes = if providers.contains(&Provider::Shm) {
             config.client_bytes / 2
         } else {
             0
@@ -83,7 +83,7 @@ impl Clients {
         };
         let (mut listener_domain, mut listeners) = (None, Vec::new());
         if !providers.is_empty() {
-            let shared_config = domain_config(providers, config.client_bytes - private_bytes);
+            let shared_config = domain_config(providers, config.client_bytes - private_pools_bytes);
             let domain = Domain::open_with_fallback(shared_config, &optional_providers)?;
             listeners = domain
                 .listen_all(&config.client_listen)
@@ -93,10 +93,10 @@ impl Clients {
         }
         let endpoints: Vec<Endpoint> = listeners.iter().map(Listener::local_endpoint).collect();
         let dc_domain = open_dc_domain(config, &endpoints)?;
-        let advertise = |endpoint| AdvertisedEndpoint::local(endpoint).to_string();
+        let to_advertised_string = |endpoint| AdvertisedEndpoint::local(endpoint).to_string();
         let clients = Self {
             access: ClientAccess {
-                endpoints: endpoints.into_iter().map(advertise).collect(),
+                endpoints: endpoints.into_iter().map(to_advertised_string).collect(),
                 serves_dc_targets: dc_domain.is_some(),
             },
             dc_domain,
@@ -104,7 +104,7 @@ impl Clients {
             node: config.node,
             cluster_key: config.cluster_key.clone(),
             private_pool_config: domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
-            private_pool_permits: Semaphore::new(private_bytes / PRIVATE_POOL_BYTES),
+            private_pool_permits: Semaphore::new(private_pools_bytes / PRIVATE_POOL_BYTES),
             sessions: Mutex::default(),
         };
         Ok((clients, listeners))
@@ -115,7 +115,7 @@ impl Clients {
         self.listener_domain.as_ref().map(Domain::pool)
     }
 
-    /// Returns a session's connection for a delivery.
+    /// Looks up a client's connection for a delivery, and marks the connection as recently used.
     pub(super) fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
         let sessions = self.sessions.lock();
         let mut clients = sessions.get(&session)?.iter();
@@ -174,7 +174,7 @@ impl Clients {
         };
         self.hold_connection(incoming, &domain, ticket.session)
             .await;
-        // The pool counts against the budget for as long as the client may be reading from it.
+        // Hold the permit for as long as the client may still be reading from the pool.
         while domain.pool().free_bytes() < domain.pool().capacity_bytes() {
             sleep(RELEASE_POLL_INTERVAL).await;
         }
@@ -213,11 +213,11 @@ impl Clients {
                 },
             }
         }
-        self.forget(session, client.id);
+        self.remove_connection(session, client.id);
         client.connection.close().await;
     }
 
-    fn forget(&self, session: u64, connection_id: u64) {
+    fn remove_connection(&self, session: u64, connection_id: u64) {
         let mut sessions = self.sessions.lock();
         if let Some(clients) = sessions.get_mut(&session) {
             clients.retain(|client| client.id != connection_id);
@@ -228,7 +228,8 @@ impl Clients {
     }
 }
 
-/// Opens the device that writes to DC targets: that of the first `verbs` listener, if there is one.
+/// Opens the RDMA device for writes to DC targets. Uses the device of the first `verbs` listener,
+/// if there is one.
 fn open_dc_domain(
     config: &NodeConfig,
     endpoints: &[Endpoint],

@@ -1,7 +1,7 @@
-//! Executes a gateway's orders to deliver chunks to clients (`tenfour_types::direct`).
+//! Executes a gateway's requests to deliver chunks to clients (`tenfour_types::direct`).
 //!
-//! Invariant: a client receives exactly the ordered bytes, and only after the blocks that hold them
-//! have been verified against the digest in the order.
+//! Invariant: a client receives exactly the requested bytes, and only after the blocks that hold
+//! them have been verified against the digest in the request.
 
 use super::NodeState;
 use crate::store::{FetchRange, FetchedBlocks, ReadOptions, ShardKey, fetch_buffer_bytes};
@@ -26,9 +26,10 @@ use tenfour_types::{Scaled, Wire};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Maximum number of deliveries in progress for one gateway. Further ones are rejected.
+/// Maximum number of deliveries in progress for one gateway. Further deliveries are rejected.
 const DELIVERIES_MAX: usize = 1024;
-/// How long a delivery waits for memory. By then, the gateway has sent the chunk itself.
+/// How long a delivery waits for memory. After that long, the gateway will have sent the chunk to
+/// the client itself.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The digest of a delivered chunk.
@@ -40,7 +41,7 @@ struct VerifiedChunk {
     digest: [u8; 32],
 }
 
-/// The deliveries that one gateway has ordered. Each runs in a task of its own.
+/// The deliveries that one gateway has requested. Each runs in a task of its own.
 pub(super) struct Deliveries {
     node_state: Arc<NodeState>,
     gateway: Connection,
@@ -85,9 +86,9 @@ impl Deliveries {
         });
     }
 
-    /// Lets the delivery with the request id `prepared` write its chunk.
-    pub(super) async fn start_write(&self, request: u32, prepared: u32) {
-        let sender = self.ready_deliveries.lock().remove(&prepared);
+    /// Tells the ready delivery with the id `prepared_request` to write its chunk.
+    pub(super) async fn start_write(&self, request: u32, prepared_request: u32) {
+        let sender = self.ready_deliveries.lock().remove(&prepared_request);
         if sender.is_none_or(|sender| sender.send(request).is_err()) {
             self.respond(request, Err(DeliveryError::Expired)).await;
         }
@@ -95,7 +96,7 @@ impl Deliveries {
 
     async fn respond(&self, request: u32, result: DeliveryResult) {
         let message = FromNode::Delivered { request, result }.to_bytes();
-        // The gateway's session notices a failed connection.
+        // Ignore errors: the `Session` that serves this gateway handles connection failures.
         let _ = self.gateway.post_send(message.into()).await;
     }
 
@@ -114,14 +115,19 @@ impl Deliveries {
                     .zip(clients.shared_pool())
             })
             .ok_or(DeliveryError::NotConnected)?;
-        let _permit = acquire_in_time(client.chunk_permits.acquire()).await?;
+        let _permit = acquire_with_timeout(client.chunk_permits.acquire()).await?;
         let connection = &client.connection;
         if !connection.is_connected() {
             return Err(DeliveryError::NotConnected);
         }
         let chunk = match connection.provider() {
-            Provider::Shm => self.read(delivery, pool, Some(connection.pool())).await?,
-            Provider::Tcp | Provider::Verbs => self.read(delivery, connection.pool(), None).await?,
+            Provider::Shm => {
+                self.read_chunk(delivery, pool, Some(connection.pool()))
+                    .await?
+            }
+            Provider::Tcp | Provider::Verbs => {
+                self.read_chunk(delivery, connection.pool(), None).await?
+            }
         };
         let write_result = connection.write(chunk.data, destination, None).await;
         write_result.map_err(|_| DeliveryError::WriteFailed)?;
@@ -129,7 +135,7 @@ impl Deliveries {
     }
 
     /// Reports that the chunk is ready, and writes it if the gateway confirms within `READY_LEASE`.
-    /// The gateway relies on this lease to know when a silent node can no longer write.
+    /// The gateway relies on this lease to know when an unresponsive node can no longer write.
     async fn write_to_dc_target(&self, request: u32, delivery: &Delivery, memory: DcMemory) {
         let (queue_pair, chunk) = match self.prepare_dc_write(delivery, memory).await {
             Ok(prepared) => prepared,
@@ -144,7 +150,8 @@ impl Deliveries {
         let Ok(Ok(write_request)) = confirmation else {
             return;
         };
-        // A process that was paused finds the confirmation before its timer.
+        // Check the lease again: after a process pause, `timeout_at` can return the confirmation
+        // even though the deadline has passed.
         if Instant::now() >= lease_end {
             return self
                 .respond(write_request, Err(DeliveryError::Expired))
@@ -187,12 +194,15 @@ impl Deliveries {
             tracing::debug!(%error, "failed to reach a client's DC target");
             DeliveryError::NotConnected
         })?;
-        Ok((queue_pair, self.read(delivery, domain.pool(), None).await?))
+        Ok((
+            queue_pair,
+            self.read_chunk(delivery, domain.pool(), None).await?,
+        ))
     }
 
     /// Reads the chunk's blocks into `pool` and verifies them. If there is a `private_pool`, copies
     /// the chunk there: the blocks may also hold bytes that the client must not see.
-    async fn read(
+    async fn read_chunk(
         &self,
         delivery: &Delivery,
         pool: &Pool,
@@ -212,11 +222,14 @@ impl Deliveries {
             return Err(ShardError::DiskOut);
         }
         let private_buffer = match private_pool {
-            Some(private_pool) => Some(acquire_in_time(private_pool.lease(range.len())).await?),
+            Some(private_pool) => {
+                Some(acquire_with_timeout(private_pool.lease(range.len())).await?)
+            }
             None => None,
         };
         let block_range = whole_blocks(range.clone(), shard_bytes);
-        let memory = acquire_in_time(pool.lease(fetch_buffer_bytes(block_range.len()))).await?;
+        let memory =
+            acquire_with_timeout(pool.lease(fetch_buffer_bytes(block_range.len()))).await?;
         let fetch_range = FetchRange {
             key: ShardKey::from(&shard),
             offset: block_range.start as u32,
@@ -227,8 +240,8 @@ impl Deliveries {
             is_background: false,
         };
         let (sender, receiver) = oneshot::channel();
-        // Hash and copy on the disk's reader thread: the bytes are in its CPU's cache, and the node
-        // has one such thread per disk but only one for all connections.
+        // Hash and copy on the disk's reader thread: the bytes are in its CPU's cache, and each
+        // disk has its own reader thread, whereas all connections share one thread.
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let chunk = result.map_err(|(_, error)| error).and_then(|blocks| {
                 extract_chunk(blocks, range, digest_kind, private_buffer).ok_or(ShardError::Disk)
@@ -240,7 +253,7 @@ impl Deliveries {
     }
 }
 
-async fn acquire_in_time<T, E>(
+async fn acquire_with_timeout<T, E>(
     acquisition: impl Future<Output = Result<T, E>>,
 ) -> Result<T, ShardError> {
     let result = timeout(MEMORY_TIMEOUT.scaled(), acquisition).await;

@@ -4,8 +4,8 @@
 //! groups correct commits made with an old map. It only saves work, since repair would have to move
 //! a shard that was stored on a slot's former disk.
 //!
-//! Few requests are therefore rejected. Most map changes cause no rejections at all, for example
-//! when a node goes down or returns, a slot's move completes, or other nodes' slots move.
+//! Few requests are therefore rejected. Most map changes cause no rejections at all: for example a
+//! node going down or returning, a completed slot move, or moves of other nodes' slots.
 //!
 //! - A *store* is rejected if its disk has lost a slot or stopped accepting shards since the
 //!   sender's epoch.
@@ -165,7 +165,7 @@ mod tests {
     const LOCAL_DISK: DiskId = DiskId(1);
 
     /// Builds a cluster in which each node has one disk with the same id.
-    fn cluster(node_count: u32) -> ClusterMap {
+    fn build_map(node_count: u32) -> ClusterMap {
         let mut map = ClusterMap {
             epoch: Epoch(5),
             ..ClusterMap::default()
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn only_a_moved_slot_makes_older_sender_stale() {
-        let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
+        let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), build_map(14));
         epoch_check.set_map(&Arc::new(map.clone()));
         assert_eq!(
             epoch_check.check_store(LOCAL_DISK, Epoch(1)),
@@ -252,7 +252,7 @@ mod tests {
             epoch_check.refine_error(ShardError::Damaged, LOCAL_DISK, Epoch(1)),
             ShardError::Damaged
         );
-        epoch_check.set_map(&Arc::new(cluster(3)));
+        epoch_check.set_map(&Arc::new(build_map(3)));
         assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is ignored");
         // After a restart, the check finds the moved slots in the map itself.
         let restarted_check = EpochCheck::new(NodeId(1));
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn disk_marked_out_serves_no_requests() {
-        let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
+        let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), build_map(14));
         epoch_check.set_map(&Arc::new(map.clone()));
         assert!(epoch_check.can_serve_reads(LOCAL_DISK));
         advance_epoch(&epoch_check, &mut map, |map| {

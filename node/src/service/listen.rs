@@ -44,12 +44,12 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
         || (1..CLIENT_BYTES_MIN).contains(&config.client_dc_bytes)
     {
         return Err(StartError::Config(
-            "the memory for clients must be at least 16 MiB",
+            "the memory for direct reads to clients must be at least 16 MiB",
         ));
     }
     if config.slots_per_peer == 0 {
         return Err(StartError::Config(
-            "each peer needs at least one staging slot",
+            "the number of staging slots per peer must be at least 1",
         ));
     }
     if slots_message_bytes(config.slots_per_peer) > MESSAGE_BYTES_MAX {

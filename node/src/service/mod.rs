@@ -38,7 +38,7 @@ pub(crate) struct NodeState {
     /// The open disks.
     open_disks: watch::Sender<OpenDisks>,
     /// The status to report for each configured disk while it is not open.
-    configured_statuses: Vec<DiskStatus>,
+    placeholder_statuses: Vec<DiskStatus>,
     /// The state of the disks that are not open.
     pub(crate) disk_states: watch::Sender<DiskOpenStates>,
     pub(crate) epoch_check: EpochCheck,
@@ -57,7 +57,7 @@ pub(crate) struct NodeState {
 
 impl NodeState {
     pub(crate) fn new(config: &NodeConfig) -> Self {
-        let configured_statuses = config.disks.iter().map(|disk| DiskStatus {
+        let placeholder_statuses = config.disks.iter().map(|disk| DiskStatus {
             disk: disk.id,
             healthy: false,
             shards: 0,
@@ -65,7 +65,7 @@ impl NodeState {
             capacity_bytes: disk.capacity_bytes,
             flushes: 0,
         });
-        let configured_statuses = configured_statuses.collect();
+        let placeholder_statuses = placeholder_statuses.collect();
         let NodeConfig {
             cluster,
             node,
@@ -83,7 +83,7 @@ impl NodeState {
         );
         Self {
             open_disks,
-            configured_statuses,
+            placeholder_statuses,
             disk_states,
             epoch_check: EpochCheck::new(node),
             reconstructor: RwLock::default(),
@@ -128,7 +128,7 @@ impl NodeState {
         self.open_disks.borrow().get(&disk_id).cloned()
     }
 
-    /// Returns the disk of a shard, if peers may read the shard from it.
+    /// Returns the shard's disk, or an error if peers may not read the shard from that disk.
     fn disk_for_reading(&self, shard: &ShardRef) -> Result<Arc<DiskStore<Buffer>>, ShardError> {
         let store = self
             .disk(shard.disk)
@@ -179,7 +179,7 @@ impl NodeState {
         let open_disks = self.open_disks();
         let mut statuses: Vec<_> = open_disks.values().map(|store| store.status()).collect();
         let unopened_statuses = self
-            .configured_statuses
+            .placeholder_statuses
             .iter()
             .filter(|status| !open_disks.contains_key(&status.disk));
         statuses.extend(unopened_statuses.cloned());

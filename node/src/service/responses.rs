@@ -53,10 +53,10 @@ impl ShardWrite {
     pub(super) fn new(
         request: u32,
         destination: Remote,
-        fetched: FetchedBlocks<Buffer>,
+        fetched_blocks: FetchedBlocks<Buffer>,
     ) -> Result<Self, ShardError> {
-        let source = fetched.memory.freeze().slice(fetched.range);
-        let result = Ok(fetched.table);
+        let source = fetched_blocks.memory.freeze().slice(fetched_blocks.range);
+        let result = Ok(fetched_blocks.table);
         Ok(Self {
             source: source.ok_or(ShardError::Disk)?,
             destination,
@@ -88,7 +88,8 @@ impl PendingResponse {
         Self(Some(response_tx.clone()))
     }
 
-    /// Ends a job that needs no response, because the storage thread has answered the peer itself.
+    /// Ends a job that needs no response, because the storage thread has already responded to the
+    /// peer.
     pub(super) fn dismiss(mut self) {
         self.0 = None;
     }

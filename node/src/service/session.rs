@@ -1,9 +1,10 @@
 //! One peer connection, from granting its slots until it closes.
 //!
 //! A single task owns all state. It handles peer messages and storage responses in sequence, and
-//! never waits for a disk. Reader threads post fetched shards themselves if they can. Each slot cycles: granted → written by the peer → sealed (the peer can
-//! no longer change it) → verified → passed in place to the disk's thread → acknowledged together
-//! with its next grant. No data is copied.
+//! never waits for a disk. When possible, the disks' reader threads send fetched shards to the peer
+//! directly. Each staging slot cycles through these states: granted → written by the peer → sealed
+//! (the peer can no longer change it) → verified → passed in place to the disk's thread →
+//! acknowledged together with its next grant. No data is copied.
 //!
 //! Invariant: a successful `Stored` is sent only with the [`Durable`] from the disk's group commit.
 
@@ -50,12 +51,13 @@ const DEFERRED_COMPLETIONS_MAX: usize = 16;
 /// fetch's buffer allocated.
 const DEFERRED_FETCH_BYTES_MAX: usize = 64 << 10;
 
-/// Largest fetch that a reader thread posts over `tcp`, where posting copies and encrypts the data.
-const DIRECT_TCP_BYTES_MAX: u32 = 64 << 10;
+/// Largest fetch that a reader thread sends itself over `tcp`. Sending over `tcp` copies and
+/// encrypts the data, which would delay the thread's other reads.
+const READER_THREAD_TCP_BYTES_MAX: u32 = 64 << 10;
 
 struct PendingVerify {
     results: Vec<Result<(), ShardError>>,
-    remaining: usize,
+    remaining_count: usize,
 }
 
 type LeaseFuture = Pin<Box<dyn Future<Output = Result<Buffer, LeaseError>> + Send>>;
@@ -175,7 +177,7 @@ impl Session {
                     Received::Immediate { value, bytes } => self.on_record(value, bytes).await?,
                     Received::Message(message) => self.on_message(&message).await?,
                 },
-                memory = next_lease(&mut self.pending_lease) => self.on_leased(memory).await?,
+                memory = wait_for_lease(&mut self.pending_lease) => self.on_memory_leased(memory).await?,
                 () = wait_for_stop(stop_receiver) => return Ok(()),
             }
         }
@@ -184,7 +186,7 @@ impl Session {
     /// Grants the peer its slots and sends it their addresses.
     async fn grant_slots(&mut self, slot_buffers: Vec<Buffer>) -> Result<(), SessionError> {
         for buffer in slot_buffers {
-            let grant = self.grant(buffer)?;
+            let grant = self.grant_slot(buffer)?;
             self.slots.push(Some(grant));
         }
         let slots = self.slots.iter().flatten().map(Grant::remote).collect();
@@ -195,7 +197,7 @@ impl Session {
         .await
     }
 
-    fn grant(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
+    fn grant_slot(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
         // Clear the header, so that a stale record is not mistaken for one that the peer claims to
         // have written.
         if let Some(header) = buffer.get_mut(..TABLE_OFFSET) {
@@ -306,7 +308,7 @@ impl Session {
         memory: Buffer,
         result: Result<Durable, ShardError>,
     ) -> Result<(), SessionError> {
-        let grant = self.grant(memory)?;
+        let grant = self.grant_slot(memory)?;
         let next_remote = grant.remote();
         if let Some(entry) = self.slots.get_mut(usize::from(slot_index)) {
             *entry = Some(grant);
@@ -471,7 +473,7 @@ impl Session {
                 None
             };
         if let Some(error) = rejection {
-            return self.reject(&fetch, error).await;
+            return self.reject_fetch(&fetch, error).await;
         }
         let memory = if self.waiting_fetches.is_empty() {
             self.pool.try_lease(buffer_bytes(&fetch))
@@ -497,7 +499,7 @@ impl Session {
         }
     }
 
-    async fn on_leased(
+    async fn on_memory_leased(
         &mut self,
         lease_result: Result<Buffer, LeaseError>,
     ) -> Result<(), SessionError> {
@@ -511,7 +513,7 @@ impl Session {
                 self.start_read(fetch, memory);
                 Ok(())
             }
-            Err(_) => self.reject(&fetch, ShardError::Overloaded).await,
+            Err(_) => self.reject_fetch(&fetch, ShardError::Overloaded).await,
         }
     }
 
@@ -527,15 +529,15 @@ impl Session {
         };
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
         let (connection, in_flight) = (self.connection.clone(), self.fetches_in_flight.clone());
-        let may_post =
-            connection.provider() != Provider::Tcp || fetch.bytes <= DIRECT_TCP_BYTES_MAX;
+        let can_reader_thread_post =
+            connection.provider() != Provider::Tcp || fetch.bytes <= READER_THREAD_TCP_BYTES_MAX;
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let result = result
                 .map_err(|(_, error)| error)
                 .and_then(|fetched| ShardWrite::new(fetch.request_id, fetch.destination, fetched));
-            // Posting from the reader thread saves waking this task. The task takes over if the
-            // send queue is full or the connection has failed.
-            if may_post
+            // Posting from the reader thread avoids waking the session's task. That task takes over
+            // if the send queue is full or the connection has failed.
+            if can_reader_thread_post
                 && let Ok(write) = &result
                 && let Some(Ok(_)) = write.clone().post(&connection).now_or_never()
             {
@@ -559,7 +561,7 @@ impl Session {
         self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         match result {
             Ok(write) => self.post_shard(write).await,
-            Err(error) => self.reject(&fetch, error).await,
+            Err(error) => self.reject_fetch(&fetch, error).await,
         }
     }
 
@@ -588,7 +590,7 @@ impl Session {
         Ok(())
     }
 
-    async fn reject(
+    async fn reject_fetch(
         &mut self,
         fetch: &FetchRequest,
         error: ShardError,
@@ -628,7 +630,7 @@ impl Session {
             request_id,
             PendingVerify {
                 results,
-                remaining: shards.len(),
+                remaining_count: shards.len(),
             },
         );
         for (position, shard) in shards.iter().enumerate() {
@@ -675,8 +677,8 @@ impl Session {
         if let Some(entry) = pending_verify.results.get_mut(position) {
             *entry = result;
         }
-        pending_verify.remaining -= 1;
-        if pending_verify.remaining > 0 {
+        pending_verify.remaining_count -= 1;
+        if pending_verify.remaining_count > 0 {
             return Ok(());
         }
         let results = self
@@ -712,7 +714,7 @@ fn buffer_bytes(fetch: &FetchRequest) -> usize {
     fetch_buffer_bytes(fetch.bytes as usize)
 }
 
-async fn next_lease(lease: &mut Option<LeaseFuture>) -> Result<Buffer, LeaseError> {
+async fn wait_for_lease(lease: &mut Option<LeaseFuture>) -> Result<Buffer, LeaseError> {
     match lease {
         Some(lease) => lease.await,
         None => std::future::pending().await,

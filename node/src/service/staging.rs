@@ -7,8 +7,8 @@ use tenfour_rdma::{Buffer, Domain, LeaseError, Pool};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// Minimum size of the registered memory: four times what one staging slot and one fetch buffer
-/// need for the largest shard.
+/// Minimum size of the registered memory: enough for four staging slots and four fetch buffers,
+/// each sized for the largest shard.
 pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(SHARD_BYTES_MAX));
 
 /// The registered memory and its number of free staging slots. Once only a quarter of the slots is

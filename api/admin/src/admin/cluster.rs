@@ -61,12 +61,12 @@ impl OverviewCache {
         {
             return entry.result.clone();
         }
-        let (client, started) = (metadata.clone(), Instant::now());
+        let (metadata_client, started_at) = (metadata.clone(), Instant::now());
         // Collecting the overview computes the pending data movement, which is slow in large
         // clusters. Run it on a blocking thread.
         let task = spawn_blocking(move || {
-            let overview =
-                Handle::current().block_on(Overview::collect(&client, ScanDepth::Quick))?;
+            let overview = Handle::current()
+                .block_on(Overview::collect(&metadata_client, ScanDepth::Quick))?;
             Ok::<_, ReportError>(Arc::new(overview.as_json()))
         });
         let overview_result = match task.await {
@@ -75,7 +75,7 @@ impl OverviewCache {
         };
         let fetched_at = Instant::now();
         let expires_at = if overview_result.is_ok() {
-            fetched_at + OVERVIEW_TTL.max((fetched_at - started) * OVERVIEW_TTL_FACTOR)
+            fetched_at + OVERVIEW_TTL.max((fetched_at - started_at) * OVERVIEW_TTL_FACTOR)
         } else {
             fetched_at
         };
@@ -118,17 +118,17 @@ pub async fn usage(
         .last()
         .filter(|_| usage_page.len() == max_buckets)
         .map(|last_report| last_report.bucket.name.to_string());
-    let bucket_json = |BucketUsageReport {
-                           bucket,
-                           usage: bucket_usage,
-                           quota,
-                       }: &BucketUsageReport| {
+    let to_bucket_json = |BucketUsageReport {
+                              bucket,
+                              usage: bucket_usage,
+                              quota,
+                          }: &BucketUsageReport| {
         json!({
             "name": bucket.name.to_string(), "owner": bucket.owner, "objects": bucket_usage.objects, "bytes": bucket_usage.bytes,
             "quota_objects": quota.objects, "quota_bytes": quota.bytes,
         })
     };
     Ok(
-        json!({ "buckets": usage_page.iter().map(bucket_json).collect::<Vec<_>>(), "next": next_marker }),
+        json!({ "buckets": usage_page.iter().map(to_bucket_json).collect::<Vec<_>>(), "next": next_marker }),
     )
 }

@@ -19,25 +19,29 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-/// Maximum number of running commands that only read, and again of all others, so that watchers
-/// cannot lock out an operator.
-const RUNNING_MAX: usize = 16;
+/// Maximum number of running commands. Read-only and mutating commands each have this limit, so
+/// that monitoring commands cannot lock out an operator.
+const RUNNING_COMMANDS_MAX: usize = 16;
 /// Number of events that wait for a slow client before the command is blocked.
-const EVENTS_BUFFERED: usize = 64;
-/// Interval between empty lines, which keep load balancers from closing a quiet stream.
+const BUFFERED_EVENTS_MAX: usize = 64;
+/// Interval between empty lines, which keep load balancers from closing an idle stream.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const FAILED_CODE: &str = "CommandFailed";
+const COMMAND_FAILED_CODE: &str = "CommandFailed";
 
 /// Limits the number of running commands.
 pub struct CommandSlots {
-    reading: Arc<Semaphore>,
-    changing: Arc<Semaphore>,
+    read_only_slots: Arc<Semaphore>,
+    mutating_slots: Arc<Semaphore>,
 }
 
 impl Default for CommandSlots {
     fn default() -> Self {
-        let [reading, changing] = [RUNNING_MAX; 2].map(|count| Arc::new(Semaphore::new(count)));
-        Self { reading, changing }
+        let [read_only_slots, mutating_slots] =
+            [RUNNING_COMMANDS_MAX; 2].map(|count| Arc::new(Semaphore::new(count)));
+        Self {
+            read_only_slots,
+            mutating_slots,
+        }
     }
 }
 
@@ -55,7 +59,7 @@ impl From<InvalidCommand> for ApiError {
 }
 
 impl CommandSlots {
-    /// Starts an authorized command. It ends when the returned receiver is dropped.
+    /// Starts an authorized command. Dropping the returned receiver cancels the command.
     pub fn start(
         &self,
         command: PreparedCommand,
@@ -63,30 +67,30 @@ impl CommandSlots {
         request: &RequestContext,
     ) -> Result<mpsc::Receiver<Event>, ApiError> {
         let slots = if command.action == GET_CLUSTER {
-            &self.reading
+            &self.read_only_slots
         } else {
-            &self.changing
+            &self.mutating_slots
         };
         let slot = slots.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
-                "This gateway is already running {RUNNING_MAX} admin commands of this kind. Try \
+                "This gateway is already running {RUNNING_COMMANDS_MAX} admin commands of this kind. Try \
                  again later."
             );
             ApiError::new("SlowDown", 503, message)
         })?;
-        let (sender, receiver) = mpsc::channel(EVENTS_BUFFERED);
-        let (sink, request) = (sender.clone(), request.clone());
-        // Commands compute for long in large clusters, so keep them off the async workers.
+        let (sender, receiver) = mpsc::channel(BUFFERED_EVENTS_MAX);
+        let (event_sender, request) = (sender.clone(), request.clone());
+        // Commands can be CPU-intensive in large clusters, so keep them off the async workers.
         spawn_blocking(move || {
             let _slot = slot;
-            let send = move |event| drop(block_in_place(|| sink.blocking_send(event)));
+            let send = move |event| drop(block_in_place(|| event_sender.blocking_send(event)));
             Handle::current().block_on(async {
                 let outcome = tokio::select! {
                     outcome = (command.start)(caller, Box::new(send)) => outcome,
                     () = sender.closed() => return,
                 };
                 if matches!(outcome, Outcome::Failed { .. }) {
-                    request.trail().record_error(FAILED_CODE);
+                    request.trail().record_error(COMMAND_FAILED_CODE);
                 }
                 drop(sender.send(Event::End(outcome)).await);
             });
@@ -102,7 +106,8 @@ pub async fn result_response(mut events: mpsc::Receiver<Event>) -> Result<HttpRe
         match event {
             Event::Result(value) => result = value,
             Event::End(Outcome::Failed { message }) => {
-                let error = json!({ "code": FAILED_CODE, "message": message, "result": result });
+                let error =
+                    json!({ "code": COMMAND_FAILED_CODE, "message": message, "result": result });
                 return Ok(response(StatusCode::CONFLICT, &error));
             }
             Event::End(_) => return Ok(response(StatusCode::OK, &result)),
@@ -142,15 +147,15 @@ impl hyper::body::Body for EventBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let as_line = |text: String| Frame::data(Bytes::from(text + "\n"));
+        let to_line_frame = |text: String| Frame::data(Bytes::from(text + "\n"));
         match self.events.poll_recv(context) {
             Poll::Ready(event) => {
-                Poll::Ready(event.map(|event| serde_json::to_string(&event).map(as_line)))
+                Poll::Ready(event.map(|event| serde_json::to_string(&event).map(to_line_frame)))
             }
             Poll::Pending => self
                 .keepalive
                 .poll_tick(context)
-                .map(|_| Some(Ok(as_line(String::new())))),
+                .map(|_| Some(Ok(to_line_frame(String::new())))),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! A gateway's recent traffic and the cluster's capacity over time, for the console's charts. The
-//! history is kept in memory, and starts again with the gateway.
+//! history is kept in memory, and is lost when the gateway restarts.
 
 use super::invalid_request;
 use crate::call::Parameters;
@@ -23,7 +23,7 @@ const SAMPLES_PER_CAPACITY_QUERY: u64 = 6;
 /// The periods that can be requested, in seconds: 15 minutes, an hour, a day and a week.
 const PERIODS_S: [u64; 4] = [900, 3600, 86_400, 604_800];
 /// Number of points in each period.
-const POINTS: u64 = 180;
+const POINTS_PER_PERIOD: u64 = 180;
 
 /// The counters of S3 requests since the gateway's start.
 #[derive(Clone, Debug, Default)]
@@ -41,14 +41,15 @@ struct Sample {
 }
 
 impl Sample {
-    /// Leaves out the admin API, health checks, IAM and STS, and thereby the console's own polling.
+    /// Excludes admin API, health check, IAM and STS requests, so that the console's own polling is
+    /// not counted.
     fn from_metrics(metrics: &RequestMetrics) -> Self {
-        let excluded = [Operation::Other.name(), Operation::Iam.name()];
+        let excluded_operations = [Operation::Other.name(), Operation::Iam.name()];
         let mut sample = Self::default();
         for requests in metrics
             .requests
             .iter()
-            .filter(|requests| !excluded.contains(&requests.operation))
+            .filter(|requests| !excluded_operations.contains(&requests.operation))
         {
             sample.latencies.add(&requests.times);
             match requests.status.as_str() {
@@ -60,7 +61,7 @@ impl Sample {
         for flow in metrics
             .flows
             .iter()
-            .filter(|flow| !excluded.contains(&flow.operation))
+            .filter(|flow| !excluded_operations.contains(&flow.operation))
         {
             sample.bytes_in += flow.received;
             sample.bytes_out += flow.sent;
@@ -98,14 +99,17 @@ impl History {
     /// Takes samples until the future is dropped.
     pub async fn record(&self, metadata: &Metadata, requests: &RequestCounters) {
         let (started_at, mut space) = (Instant::now(), None);
-        for number in 0.. {
-            // Early samples follow the nodes' first reports, which arrive one by one.
-            if number < SAMPLES_PER_CAPACITY_QUERY || number % SAMPLES_PER_CAPACITY_QUERY == 0 {
+        for sample_number in 0.. {
+            // Query capacity for every early sample, because the nodes' first reports are still
+            // arriving.
+            if sample_number < SAMPLES_PER_CAPACITY_QUERY
+                || sample_number % SAMPLES_PER_CAPACITY_QUERY == 0
+            {
                 space = query_space(metadata).await;
             }
             let counters = Sample::from_metrics(&requests.metrics());
             self.push(
-                number,
+                sample_number,
                 &Sample {
                     time_ms: now_ms(),
                     uptime: started_at.elapsed(),
@@ -117,31 +121,33 @@ impl History {
         }
     }
 
-    /// Each period keeps every n-th sample, and the newest one.
-    fn push(&self, number: u64, sample: &Sample) {
+    /// Adds a sample. Each period keeps every `stride`-th sample, plus the newest sample.
+    fn push(&self, sample_number: u64, sample: &Sample) {
         for (samples, period_s) in self.0.lock().iter_mut().zip(PERIODS_S) {
-            let stride = period_s / POINTS / SAMPLE_INTERVAL.as_secs();
-            if number > 0 && !(number - 1).is_multiple_of(stride) {
+            let stride = period_s / POINTS_PER_PERIOD / SAMPLE_INTERVAL.as_secs();
+            if sample_number > 0 && !(sample_number - 1).is_multiple_of(stride) {
                 samples.pop_back();
-            } else if samples.len() as u64 > POINTS {
+            } else if samples.len() as u64 > POINTS_PER_PERIOD {
                 samples.pop_front();
             }
             samples.push_back(sample.clone());
         }
     }
 
-    /// Returns the points of the period in the parameter `seconds`, oldest first.
+    /// Returns the chart points, oldest first, for the period that the `seconds` parameter selects.
     pub(super) fn to_json(&self, parameters: &Parameters) -> Result<Value, ApiError> {
-        let requested = parameters
+        let requested_period_s = parameters
             .get("seconds")
             .map_or(Some(PERIODS_S[0]), |text| text.parse().ok());
-        let periods = self.0.lock();
-        let period = periods
+        let samples_by_period = self.0.lock();
+        let period = samples_by_period
             .iter()
             .zip(PERIODS_S)
-            .find(|(_, period_s)| Some(*period_s) == requested);
+            .find(|(_, period_s)| Some(*period_s) == requested_period_s);
         let (samples, _) = period.ok_or_else(|| {
-            invalid_request(format!("Invalid seconds: must be one of {PERIODS_S:?}."))
+            invalid_request(format!(
+                "Invalid value for 'seconds': must be one of {PERIODS_S:?}."
+            ))
         })?;
         if samples.is_empty() {
             let message = "This gateway keeps no metrics history. Enable its console (`console` in \
@@ -183,14 +189,14 @@ mod tests {
     #[test]
     fn each_period_is_bounded_and_ends_with_the_newest_sample() {
         let history = History::default();
-        for number in 0..=1002 {
+        for sample_number in 0..=1002 {
             let sample = Sample {
-                time_ms: number * 5000,
-                uptime: Duration::from_secs(number * 5),
-                bytes_in: number * 500,
+                time_ms: sample_number * 5000,
+                uptime: Duration::from_secs(sample_number * 5),
+                bytes_in: sample_number * 500,
                 ..Sample::default()
             };
-            history.push(number, &sample);
+            history.push(sample_number, &sample);
         }
         for (seconds, count, first_ms) in [
             ("900", 180, 4_115_000),

@@ -151,7 +151,7 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
     response
 }
 
-/// Checks that the caller is allowed `action`, against the latest configuration, so that a revoked
+/// Checks that the caller may perform `action`. Uses the latest configuration, so that a revoked
 /// permission takes effect at once.
 async fn authorize(
     api: &Api,
@@ -181,7 +181,7 @@ async fn run_command(
         return Err(ApiError::new(
             "MethodNotAllowed",
             405,
-            "Commands require POST.",
+            "Admin commands must be sent with POST.",
         ));
     }
     let available_commands = api.admin.commands.as_ref().ok_or(InvalidCommand::Unknown)?;
@@ -201,7 +201,7 @@ async fn run_command(
         caller::authorize(call, &identity, action, "*", &context)?;
     }
     let caller = Caller {
-        // Temporary credentials must not be able to make themselves permanent.
+        // A root session does not count as root, so that it cannot obtain permanent credentials.
         is_root: identity.principal.kind == PrincipalKind::Root && call.session.is_none(),
         may_see_requests: caller::evaluate_identity(
             &identity,
@@ -252,7 +252,11 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
             json!({ "told": outcome })
         }
         Route::OpenApi => {
-            let command_paths = api.admin.commands.as_ref().map(|all| all.openapi_paths());
+            let command_paths = api
+                .admin
+                .commands
+                .as_ref()
+                .map(|commands| commands.openapi_paths());
             commands::openapi(command_paths.unwrap_or_default())
         }
         Route::Traffic => process::traffic_metrics(api, &admin_handles()?),

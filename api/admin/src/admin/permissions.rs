@@ -19,30 +19,36 @@ const PAGE_SIZE_MAX: usize = 1000;
 /// Maximum number of buckets whose policies are evaluated for one page.
 const EVALUATED_BUCKETS_MAX: usize = 2000;
 
-/// The rights to the cluster that `whoami` does not report.
+/// Cluster-level actions that `allowed_actions` checks, because `whoami` omits them.
 const CLUSTER_ACTIONS: [&str; 2] = ["tenfour:ManageQuotas", "tenfour:ManageKeys"];
 
-fn may_in_cluster(call: &Call, identity: &Identity, config: &Config, action: &str) -> bool {
+fn is_cluster_action_allowed(
+    call: &Call,
+    identity: &Identity,
+    config: &Config,
+    action: &str,
+) -> bool {
     let context = caller::condition_keys(call, &directory(config), &identity.principal);
     caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed
 }
 
-/// Returns the actions that the caller may perform in a bucket or, if none is named, elsewhere.
+/// Returns the caller's allowed actions on the given bucket. Without a bucket, returns the caller's
+/// IAM and cluster actions, and the actions allowed on any bucket.
 pub fn allowed_actions(
     api: &Api,
     call: &Call,
     identity: &Arc<Identity>,
     config: &Config,
 ) -> Result<Value, ApiError> {
-    let probe = Probe::new(config, call.signer()?.0, identity.clone());
+    let permission_checker = Probe::new(config, call.signer()?.0, identity.clone());
     let Some(name) = call.parameters.get("bucket") else {
         let mut actions = iam::allowed_actions(call, identity, config);
         let cluster_actions = CLUSTER_ACTIONS
             .into_iter()
-            .filter(|action| may_in_cluster(call, identity, config, action));
+            .filter(|action| is_cluster_action_allowed(call, identity, config, action));
         actions.extend(
             cluster_actions
-                .chain(probe.actions_allowed_somewhere())
+                .chain(permission_checker.actions_allowed_somewhere())
                 .map(str::to_owned),
         );
         return Ok(json!({ "actions": actions }));
@@ -58,68 +64,71 @@ pub fn allowed_actions(
         )
     })?;
     let prefix = call.parameters.get("prefix").unwrap_or_default();
-    let actions = probe.allowed_actions(bucket, prefix, call.parameters.get("key"));
+    let actions = permission_checker.allowed_actions(bucket, prefix, call.parameters.get("key"));
     let event_targets = if actions.contains(&"s3:PutBucketNotification") {
         api.backend.event_targets().arns()
     } else {
         Vec::new()
     };
     Ok(
-        json!({ "actions": actions, "prefixes": probe.granted_prefixes(bucket, prefix), "event_targets": event_targets }),
+        json!({ "actions": actions, "prefixes": permission_checker.granted_prefixes(bucket, prefix), "event_targets": event_targets }),
     )
 }
 
-/// Where a listing continues. It must not name a bucket that the caller may not see, so it counts
-/// the hidden buckets that follow the last visible one.
+/// The pagination cursor of a bucket listing. To avoid revealing the names of hidden buckets, it
+/// holds the last visible bucket and the number of hidden buckets after that.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Position {
-    last_visible: Option<BucketName>,
+struct PageCursor {
+    last_visible_bucket: Option<BucketName>,
     hidden_count: usize,
 }
 
-impl Position {
+impl PageCursor {
     fn parse(token: &str) -> Option<Self> {
         let (name, count) = token.split_once('/')?;
         let name = Some(name).filter(|name| !name.is_empty());
         Some(Self {
-            last_visible: name.map(BucketName::new).transpose().ok()?,
+            last_visible_bucket: name.map(BucketName::new).transpose().ok()?,
             hidden_count: count.parse().ok()?,
         })
     }
 
     fn token(&self) -> String {
-        let name = self.last_visible.as_ref().map_or("", BucketName::as_str);
+        let name = self
+            .last_visible_bucket
+            .as_ref()
+            .map_or("", BucketName::as_str);
         format!("{name}/{}", self.hidden_count)
     }
 }
 
-/// Returns up to `limit` visible buckets, and the position of the next page. `buckets` are those
-/// after `position.last_visible`.
+/// Returns up to `limit` visible buckets, and the cursor of the next page. `buckets` must start
+/// after `cursor.last_visible_bucket`.
 fn find_page<'a>(
     buckets: impl Iterator<Item = &'a Bucket>,
-    mut position: Position,
+    mut cursor: PageCursor,
     limit: usize,
     is_visible: impl Fn(&Bucket) -> bool,
-) -> (Vec<Bucket>, Option<Position>) {
+) -> (Vec<Bucket>, Option<PageCursor>) {
     let mut page = Vec::new();
-    for (index, bucket) in buckets.skip(position.hidden_count).enumerate() {
+    for (index, bucket) in buckets.skip(cursor.hidden_count).enumerate() {
         if index == EVALUATED_BUCKETS_MAX {
-            return (page, Some(position));
+            return (page, Some(cursor));
         }
         if !is_visible(bucket) {
-            position.hidden_count += 1;
+            cursor.hidden_count += 1;
         } else if page.len() == limit {
             return (
                 page,
-                Some(Position {
+                Some(PageCursor {
                     hidden_count: 0,
-                    ..position
+                    ..cursor
                 }),
             );
         } else {
             page.push(bucket.clone());
-            position = Position {
-                last_visible: Some(bucket.name.clone()),
+            cursor = PageCursor {
+                last_visible_bucket: Some(bucket.name.clone()),
                 hidden_count: 0,
             };
         }
@@ -128,7 +137,8 @@ fn find_page<'a>(
 }
 
 /// Returns a page of the buckets that the caller may use. Callers with `tenfour:GetCluster` get all
-/// buckets. Usage is shown to them and to a bucket's owner.
+/// buckets. A bucket's usage is included only for its owner and for callers with
+/// `tenfour:GetCluster`.
 pub async fn usable_buckets(
     api: &Api,
     call: &Call,
@@ -136,55 +146,65 @@ pub async fn usable_buckets(
     config: &Arc<Config>,
 ) -> Result<Value, ApiError> {
     let limit = parse_limit(&call.parameters, PAGE_SIZE_MAX, PAGE_SIZE_MAX)?;
-    let position = call
+    let cursor = call
         .parameters
         .get("token")
-        .map_or(Some(Position::default()), Position::parse);
-    let position = position.ok_or_else(|| {
+        .map_or(Some(PageCursor::default()), PageCursor::parse);
+    let cursor = cursor.ok_or_else(|| {
         invalid_request("Invalid pagination token: pass the `next` value from the previous page.")
     })?;
     let prefix = call.parameters.get("prefix").unwrap_or_default().to_owned();
-    let sees_all = may_in_cluster(call, identity, config, GET_CLUSTER);
+    let can_see_all_buckets = is_cluster_action_allowed(call, identity, config, GET_CLUSTER);
     let inputs = (config.clone(), call.signer()?.0.clone(), identity.clone());
     // Evaluating the policies of thousands of buckets would stall an async worker.
     let task = spawn_blocking(move || {
         let (config, requester, identity) = inputs;
-        let probe = Probe::new(&config, &requester, identity);
-        let start = position.last_visible.clone();
+        let permission_checker = Probe::new(&config, &requester, identity);
+        let start = cursor.last_visible_bucket.clone();
         let start = start.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let buckets = config
             .buckets
             .range::<BucketName, _>((start, Bound::Unbounded))
             .map(|(_, bucket)| bucket);
         let buckets = buckets.filter(|bucket| bucket.name.as_str().starts_with(&prefix));
-        find_page(buckets, position, limit, |bucket| {
-            sees_all || probe.may_use(bucket)
+        find_page(buckets, cursor, limit, |bucket| {
+            can_see_all_buckets || permission_checker.may_use(bucket)
         })
     });
-    let (page, next) = task
+    let (page, next_cursor) = task
         .await
         .map_err(|error| ApiError::new("InternalError", 500, error.to_string()))?;
-    let shows_usage = |bucket: &Bucket| sees_all || identity.owner.as_ref() == Some(&bucket.owner);
-    let ids: Vec<BucketId> = page
+    let can_see_usage =
+        |bucket: &Bucket| can_see_all_buckets || identity.owner.as_ref() == Some(&bucket.owner);
+    let usage_bucket_ids: Vec<BucketId> = page
         .iter()
-        .filter(|bucket| shows_usage(bucket))
+        .filter(|bucket| can_see_usage(bucket))
         .map(|bucket| bucket.id)
         .collect();
-    // The list is still useful while usage cannot be counted.
-    let usages = match api.backend.admin_handles().filter(|_| !ids.is_empty()) {
-        Some(handles) => handles.metadata.usage(&ids).await.ok().flatten(),
+    // If the usage query fails, return the buckets without usage.
+    let usages = match api
+        .backend
+        .admin_handles()
+        .filter(|_| !usage_bucket_ids.is_empty())
+    {
+        Some(handles) => handles
+            .metadata
+            .usage(&usage_bucket_ids)
+            .await
+            .ok()
+            .flatten(),
         None => None,
     };
     let mut usages = usages.into_iter().flatten();
     let buckets = page.iter().map(|bucket| {
-        let usage = shows_usage(bucket).then(|| usages.next()).flatten().map(|usage| {
+        let usage = can_see_usage(bucket).then(|| usages.next()).flatten().map(|usage| {
             let quota = Quota::from_settings(&config.bucket_settings(bucket.id));
             json!({ "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.objects, "quota_bytes": quota.bytes })
         });
         json!({ "name": bucket.name.as_str(), "created_ms": bucket.created_ms, "usage": usage })
     });
     Ok(
-        json!({ "buckets": buckets.collect::<Vec<_>>(), "next": next.as_ref().map(Position::token) }),
+        json!({ "buckets": buckets.collect::<Vec<_>>(), "next": next_cursor.as_ref().map(PageCursor::token) }),
     )
 }
 
@@ -205,24 +225,27 @@ mod tests {
         let buckets: Vec<Bucket> = (0..9000).map(bucket).collect();
         let visible_ids = [2500, 2501, 2502, 8999];
         let is_visible = |bucket: &Bucket| visible_ids.contains(&bucket.id.0);
-        let (mut found, mut next) = (Vec::new(), Some(Position::default()));
-        while let Some(position) = next {
-            let start = position.last_visible.clone();
-            assert_eq!(Position::parse(&position.token()), Some(position.clone()));
+        let (mut listed_buckets, mut next_cursor) = (Vec::new(), Some(PageCursor::default()));
+        while let Some(cursor) = next_cursor {
+            let start = cursor.last_visible_bucket.clone();
+            assert_eq!(PageCursor::parse(&cursor.token()), Some(cursor.clone()));
             assert_eq!(
                 start.as_ref(),
-                found.last().map(|bucket: &Bucket| &bucket.name)
+                listed_buckets.last().map(|bucket: &Bucket| &bucket.name)
             );
-            let rest = buckets
+            let remaining_buckets = buckets
                 .iter()
                 .filter(|bucket| Some(&bucket.name) > start.as_ref());
             let page;
-            (page, next) = find_page(rest, position, 2, is_visible);
+            (page, next_cursor) = find_page(remaining_buckets, cursor, 2, is_visible);
             assert!(page.len() <= 2);
-            found.extend(page);
+            listed_buckets.extend(page);
         }
         assert_eq!(
-            found.iter().map(|bucket| bucket.id.0).collect::<Vec<_>>(),
+            listed_buckets
+                .iter()
+                .map(|bucket| bucket.id.0)
+                .collect::<Vec<_>>(),
             visible_ids
         );
     }

@@ -105,8 +105,8 @@ impl Route {
         })
     }
 
-    /// Returns the IAM action that the route requires. Those that describe the caller or the API
-    /// require none.
+    /// Returns the IAM action that the route requires. Routes that only describe the caller or the
+    /// API require no action.
     pub fn required_action(self) -> Option<&'static str> {
         match self {
             Self::WhoAmI | Self::OpenApi | Self::Permissions | Self::UsableBuckets => None,

@@ -1,4 +1,4 @@
-//! The admin endpoint for metadata replicas and backups, and how the cluster is deployed.
+//! Admin endpoints for metadata replicas and backups, and for the cluster's deployment type.
 
 use crate::response::ApiError;
 use serde::Serialize;
@@ -7,18 +7,18 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_report::ReportError;
 
-/// How a gateway was deployed, which decides the commands and files that the console's advice
-/// names. The console assumes that the other processes were deployed in the same way.
+/// How a gateway was deployed. The console uses this to choose which commands and files to suggest.
+/// The console assumes that the other processes were deployed in the same way.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Deployment {
-    /// By `tenfour up`, in this directory.
+    /// Started by `tenfour up` in `directory`.
     Local { directory: String },
-    /// With one configuration file for all hosts.
+    /// All hosts share one configuration file.
     SharedFile { file: String },
-    /// With a configuration file for each process; this is the gateway's.
+    /// Each process has its own configuration file. `file` is the gateway's file.
     SeparateFiles { file: String },
-    /// By the Helm chart, as this pod.
+    /// Deployed by the Helm chart. `pod` is the gateway's pod.
     Kubernetes { pod: String },
     /// Embedded in another program.
     #[default]
@@ -40,7 +40,7 @@ pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError
 }
 
 fn replicas_json(status: &MetadataStatus) -> Vec<Value> {
-    let responding = status.replicas.iter().map(|(address, replica)| {
+    let responding_replicas = status.replicas.iter().map(|(address, replica)| {
         let groups = replica.groups.iter().map(|group| {
             let leader_view = status.group(group.group).unwrap_or(group);
             json!({
@@ -52,9 +52,9 @@ fn replicas_json(status: &MetadataStatus) -> Vec<Value> {
         });
         json!({ "id": replica.replica, "address": address.to_string(), "groups": groups.collect::<Vec<_>>() })
     });
-    let unreachable = status
+    let unreachable_replicas = status
         .unreachable
         .iter()
         .map(|address| json!({ "id": null, "address": address.to_string(), "groups": [] }));
-    responding.chain(unreachable).collect()
+    responding_replicas.chain(unreachable_replicas).collect()
 }

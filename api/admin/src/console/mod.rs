@@ -66,10 +66,10 @@ pub(crate) struct Console {
 
 impl Console {
     pub fn new(config: &ConsoleConfig, http_config: &HttpConfig, issuers: Issuers) -> Self {
-        let provider_json = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
+        let to_provider_json = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
         let bootstrap_json = json!({
             "region": http_config.region, "s3": { "port": config.s3_port, "tls": http_config.tls.is_some() },
-            "providers": config.sign_in.iter().map(provider_json).collect::<Vec<_>>(),
+            "providers": config.sign_in.iter().map(to_provider_json).collect::<Vec<_>>(),
         });
         Self {
             bootstrap_json: bootstrap_json.to_string(),
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn browsers_get_console_and_clients_get_bucket_list() {
-        let redirects = |uri: &str, headers: &[(&str, &str)]| {
+        let is_redirected = |uri: &str, headers: &[(&str, &str)]| {
             let request = headers
                 .iter()
                 .fold(Request::get(uri), |request, (name, value)| {
@@ -227,16 +227,16 @@ mod tests {
             is_browser_at_root(&request.body(()).unwrap().into_parts().0)
         };
         let browser_accept = ("accept", "text/html,application/xhtml+xml,*/*;q=0.8");
-        assert!(redirects("/", &[browser_accept]));
+        assert!(is_redirected("/", &[browser_accept]));
         assert!(
-            !redirects("/", &[("accept", "*/*")])
-                && !redirects("/", &[])
-                && !redirects("/photos", &[browser_accept])
+            !is_redirected("/", &[("accept", "*/*")])
+                && !is_redirected("/", &[])
+                && !is_redirected("/photos", &[browser_accept])
         );
-        assert!(!redirects(
+        assert!(!is_redirected(
             "/",
             &[browser_accept, ("authorization", "AWS4-HMAC-SHA256 …")]
         ));
-        assert!(!redirects("/?X-Amz-Signature=ab", &[browser_accept]));
+        assert!(!is_redirected("/?X-Amz-Signature=ab", &[browser_accept]));
     }
 }

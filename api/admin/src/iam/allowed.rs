@@ -8,15 +8,15 @@ use tenfour_access::Identity;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::directory;
 
-/// Returns the actions that are allowed on the user, group and role that the call's parameters
-/// `user`, `group` and `role` name. They default to the caller, any group and any role.
+/// Returns the IAM actions that the caller may perform. The parameters `user`, `group` and `role`
+/// select the resources to check. The defaults are the caller, any group and any role.
 pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec<String> {
-    let names = [
+    let parameter_names = [
         ("user", "UserName"),
         ("group", "GroupName"),
         ("role", "RoleName"),
     ];
-    let parameters = names.into_iter().filter_map(|(name, iam_name)| {
+    let parameters = parameter_names.into_iter().filter_map(|(name, iam_name)| {
         Some((iam_name.to_owned(), call.parameters.get(name)?.to_owned()))
     });
     let call = Call {
@@ -41,9 +41,9 @@ pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec
         let operations = OPERATIONS
             .iter()
             .filter(|(_, operation_kind, _)| *operation_kind == kind);
-        let candidates = operations.map(|(name, ..)| format!("iam:{name}"));
+        let candidate_actions = operations.map(|(name, ..)| format!("iam:{name}"));
         actions.extend(
-            candidates.filter(|action| {
+            candidate_actions.filter(|action| {
                 evaluate_identity(identity, action, &resource, &context).is_allowed
             }),
         );

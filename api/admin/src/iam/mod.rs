@@ -42,8 +42,8 @@ enum Handler {
 /// The changes to commit, and the response to send once they are committed.
 type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
-/// User and federated sessions may not use IAM: they could keep access past their expiry by creating
-/// an access key. AWS allows such calls only with MFA.
+/// Returns false for user and federated sessions. With access to IAM, such a session could create
+/// an access key that outlives the session. AWS allows such calls only with MFA.
 pub fn may_use_iam(call: &Call) -> bool {
     !matches!(
         call.session.as_ref().map(|session| &session.subject),

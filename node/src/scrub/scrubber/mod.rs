@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 const PAGE_COPIES: usize = 256;
 /// A cycle is paced to finish within this fraction (numerator, denominator) of the configured scrub
 /// period, which leaves slack for delays.
-const CYCLE_FRACTION: (u64, u64) = (4, 5);
+const CYCLE_TIME_FRACTION: (u64, u64) = (4, 5);
 /// Minimum scrub rate. A nearly empty disk therefore finishes its cycle early.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// While the disk serves requests, scrub pauses after each copy for this multiple of the copy's
@@ -32,8 +32,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Interval between checks whether a scheduled cycle is due. An operator's request is noticed
 /// immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Scrub pauses while more than this many bad shards await repair. In each cycle, it waits at most
-/// `REPAIR_WAIT_MAX` in total while repair makes no progress.
+/// Scrub pauses while more than this many bad shards await repair. If repair makes no progress,
+/// scrub waits at most `REPAIR_WAIT_MAX` in total per cycle.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval between checkpoints.
@@ -44,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 enum ScrubError {
     #[error("failed to read the stripe table: {0}")]
-    Rows(#[from] RowFetchError),
+    StripeRows(#[from] RowFetchError),
     #[error("metadata request failed: {0}")]
     Metadata(#[from] tenfour_metadata_client::MetadataError),
     #[error("disk error: {0}")]
@@ -56,17 +56,18 @@ pub(super) struct Scrubber {
     metadata: Metadata,
     counters: Arc<Counters>,
     config: ScrubConfig,
-    latest_request: watch::Receiver<u64>,
+    request_number_receiver: watch::Receiver<u64>,
     state: ScrubState,
-    /// The state to checkpoint: the last one in which no bad shard awaited repair.
-    safe_state: ScrubState,
+    /// The state to save in the next checkpoint: the latest state in which no bad shard awaited
+    /// repair.
+    checkpoint_state: ScrubState,
     /// The stripe table scan in progress.
     table_scan: Option<TableScan>,
     /// How much longer this cycle may wait while repair makes no progress.
     repair_wait_budget: Duration,
     /// When the scrubber started, and the disk's accumulated uptime at that moment, in seconds.
     uptime_base: (Instant, u64),
-    last_saved: Instant,
+    last_checkpoint_at: Instant,
     /// Total size of the disk's copies, in bytes.
     used_bytes: u64,
 }
@@ -85,13 +86,13 @@ impl Scrubber {
             metadata,
             counters,
             config,
-            latest_request: latest_request_number,
+            request_number_receiver: latest_request_number,
             state,
-            safe_state: state,
+            checkpoint_state: state,
             table_scan: None,
             repair_wait_budget: REPAIR_WAIT_MAX,
             uptime_base: (now, 0),
-            last_saved: now,
+            last_checkpoint_at: now,
             used_bytes: 0,
         }
     }
@@ -107,7 +108,7 @@ impl Scrubber {
         self.state = saved_state
             .and_then(|bytes| ScrubState::from_bytes(&bytes))
             .unwrap_or_default();
-        self.safe_state = self.state;
+        self.checkpoint_state = self.state;
         self.uptime_base = (Instant::now(), self.state.uptime_s);
         while !self.store.is_poisoned() {
             self.publish_progress();
@@ -116,7 +117,7 @@ impl Scrubber {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let latest_request_number = *self.latest_request.borrow();
+            let latest_request_number = *self.request_number_receiver.borrow();
             if self
                 .state
                 .is_due(self.store.id(), latest_request_number, self.config.cycle)
@@ -127,7 +128,7 @@ impl Scrubber {
                 (self.table_scan, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);
             }
             if let Err(error) = self.step().await {
-                tracing::warn!(target_id = %self.store.id(), %error, "a step of the disk's scrub failed; will retry");
+                tracing::warn!(target_id = %self.store.id(), %error, "failed to scrub part of a disk; will retry");
                 sleep(RETRY_INTERVAL.scaled()).await;
             }
             self.save_checkpoint_if_due().await;
@@ -144,7 +145,9 @@ impl Scrubber {
                 }
             }
             Phase::VerifyCopies(cursor) => self.verify_next_page(cursor).await?,
-            Phase::Idle => drop(timeout(POLL_INTERVAL, self.latest_request.changed()).await),
+            Phase::Idle => {
+                drop(timeout(POLL_INTERVAL, self.request_number_receiver.changed()).await);
+            }
         }
         Ok(())
     }
@@ -153,7 +156,7 @@ impl Scrubber {
     async fn verify_next_page(&mut self, cursor: Option<ShardKey>) -> Result<(), ScrubError> {
         self.used_bytes = self.store.status().used_bytes;
         self.wait_for_repair().await;
-        let listing = self
+        let page = self
             .store
             .run_blocking(move |store| store.copies(cursor, PAGE_COPIES))
             .await??;
@@ -161,14 +164,14 @@ impl Scrubber {
         let sequence_limit = self.state.sequence_limit;
         for StoredCopy {
             key, record_bytes, ..
-        } in listing
+        } in page
             .copies
             .into_iter()
             .filter(|copy| copy.sequence < sequence_limit)
         {
             let previous_request_count = self.store.request_count();
             limiter.acquire(record_bytes as usize).await;
-            if *self.latest_request.borrow() > self.state.request_number {
+            if *self.request_number_receiver.borrow() > self.state.request_number {
                 return Ok(());
             }
             let started_at = Instant::now();
@@ -180,7 +183,7 @@ impl Scrubber {
                 sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
         }
-        match listing.next {
+        match page.next {
             Some(next) => self.state.phase = Phase::VerifyCopies(Some(next)),
             None => self.finish_cycle(),
         }
@@ -261,7 +264,8 @@ impl Scrubber {
         let Some(cycle_period) = self.config.cycle.filter(|_| !self.state.is_requested()) else {
             return max_rate;
         };
-        let budget_s = (cycle_period.as_secs() * CYCLE_FRACTION.0 / CYCLE_FRACTION.1).max(1);
+        let budget_s =
+            (cycle_period.as_secs() * CYCLE_TIME_FRACTION.0 / CYCLE_TIME_FRACTION.1).max(1);
         let required_rate = (self.used_bytes / budget_s).max(BYTES_PER_SECOND_MIN);
         if max_rate == 0 {
             required_rate
@@ -280,15 +284,15 @@ impl Scrubber {
     /// saves a position from before they were found. Bad shards are listed only in memory, so after
     /// a restart scrub must find them again.
     async fn save_checkpoint_if_due(&mut self) {
-        if self.last_saved.elapsed() < CHECKPOINT_INTERVAL {
+        if self.last_checkpoint_at.elapsed() < CHECKPOINT_INTERVAL {
             return;
         }
-        self.last_saved = Instant::now();
+        self.last_checkpoint_at = Instant::now();
         if self.store.damaged_keys().is_empty() {
-            self.safe_state = self.state;
+            self.checkpoint_state = self.state;
         }
-        self.safe_state.uptime_s = self.state.uptime_s;
-        let bytes = self.safe_state.to_bytes();
+        self.checkpoint_state.uptime_s = self.state.uptime_s;
+        let bytes = self.checkpoint_state.to_bytes();
         // Ignore errors: without the checkpoint, a restart only repeats some work.
         let _ = self
             .store

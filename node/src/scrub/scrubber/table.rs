@@ -1,9 +1,9 @@
 //! Compares the stripe table with the disk's index, to find shards that are missing from the disk.
 //!
-//! A shard is reported missing only after a second check. Its row is read again and must still
-//! place the shard on this disk under the newest map, and the index must still lack the shard. A
-//! shard is durable before any row references it, so a shard that is being written is never
-//! mistaken for lost. Slots that are still moving are left to repair.
+//! A shard is reported missing only after a second check. That check reads the stripe row again.
+//! Under the newest map, the row must still place the shard on this disk, and the index must still
+//! lack the shard. A shard is durable before any row references it, so a shard that is being
+//! written is never mistaken for lost. Slots that are still moving are left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
@@ -23,8 +23,8 @@ pub(super) struct TableScan {
 }
 
 impl Scrubber {
-    /// Compares the next page, or resumes the last one after an error. Returns whether the scan is
-    /// finished.
+    /// Compares the next page of stripe rows with the index, or retries the previous page after an
+    /// error. Returns whether the scan is finished.
     pub(super) async fn compare_next_page(&mut self) -> Result<bool, ScrubError> {
         let started_at = Instant::now();
         let mut scan = match self.table_scan.take() {
@@ -108,7 +108,7 @@ impl Scrubber {
 /// Returns selectors for the rows that may have shards on the disk.
 fn stripe_selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
     let groups = (0..).map(PlacementGroupId).zip(&map.groups);
-    let groups = groups.filter(|(_, row)| row.slots.iter().any(|slot| slot.disk == disk_id));
+    let groups = groups.filter(|(_, group)| group.slots.iter().any(|slot| slot.disk == disk_id));
     groups
         .map(|(group, _)| StripeSelector::Group(group))
         .chain([StripeSelector::OverrideOn(disk_id)])
@@ -124,12 +124,12 @@ fn expected_shards(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Vec<Sh
             .map(|group| group.slot(*index))
             .is_some_and(|slot| slot.disk == disk_id && slot.sources.is_empty()),
     };
-    let key = |index: ShardIndex| ShardKey {
+    let to_shard_key = |index: ShardIndex| ShardKey {
         stripe: row.id,
         index,
         digest: row.digests[index.get()],
     };
-    row.shards().filter(is_local).map(key).collect()
+    row.shards().filter(is_local).map(to_shard_key).collect()
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use tenfour_types::{ShardIndex, StripeRow};
 
 /// Reconstruction leaves `1 / RESERVE_DIVISOR` of the staging memory free. Otherwise two nodes that
 /// reconstruct for each other could deadlock on memory, and block clients too.
-const RESERVE_DIVISOR: usize = 8;
+const MEMORY_RESERVE_DIVISOR: usize = 8;
 
 impl Session {
     pub(super) async fn reconstruct_for_peer(
@@ -25,8 +25,8 @@ impl Session {
         destination: Remote,
     ) -> Result<(), SessionError> {
         let shard_bytes = row.shard_bytes();
-        let is_low_on_memory =
-            self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + shard_bytes;
+        let is_low_on_memory = self.pool.free_bytes()
+            < self.pool.capacity_bytes() / MEMORY_RESERVE_DIVISOR + shard_bytes;
         let is_overloaded = is_low_on_memory
             || !self.waiting_fetches.is_empty()
             || self.fetches_in_flight.load(Ordering::Relaxed) >= FETCHES_MAX;

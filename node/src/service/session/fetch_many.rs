@@ -1,7 +1,8 @@
 //! Serves `FetchMany`: the ranges are queued on their disks together, and the reader threads copy
 //! them into one buffer. The session's task is woken once, and posts one WRITE and one message.
 //!
-//! Nothing here waits for memory. The gateway reads a rejected range with a single fetch, which does.
+//! A range is rejected if no memory is free. The gateway then retries it as a single fetch, which
+//! waits for memory.
 
 use super::{FETCHES_MAX, Session, SessionError};
 use crate::service::responses::{PendingResponse, StorageResponse};
@@ -70,7 +71,7 @@ impl Session {
             || total_bytes != destination.bytes as usize
         {
             return Err(SessionError::Protocol(
-                "a batched fetch exceeds the limits, or does not match its destination",
+                "a batched fetch exceeds the limits, or its size differs from that of its destination buffer",
             ));
         }
         let results = vec![Err(ShardError::Overloaded); ranges.len()];
@@ -94,7 +95,7 @@ impl Session {
         })));
         let (mut fetches_by_disk, mut offset) = (BTreeMap::new(), 0);
         for (position, range) in ranges.iter().enumerate() {
-            let location = (position, offset);
+            let position_and_offset = (position, offset);
             offset += range.bytes as usize;
             let store = self.node_state.disk_for_reading(&range.shard);
             let store_and_memory = store.and_then(|store| {
@@ -106,7 +107,7 @@ impl Session {
             let (store, memory) = match store_and_memory {
                 Ok(store_and_memory) => store_and_memory,
                 Err(error) => {
-                    complete_range(&batch, location, Err(error));
+                    complete_range(&batch, position_and_offset, Err(error));
                     continue;
                 }
             };
@@ -117,7 +118,11 @@ impl Session {
             };
             let batch = batch.clone();
             let on_done: FetchCallback<Buffer> = Box::new(move |result| {
-                complete_range(&batch, location, result.map_err(|(_, error)| error));
+                complete_range(
+                    &batch,
+                    position_and_offset,
+                    result.map_err(|(_, error)| error),
+                );
             });
             let (_, fetches) = fetches_by_disk
                 .entry(range.shard.disk)
