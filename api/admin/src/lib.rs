@@ -93,9 +93,9 @@ impl Api {
 
     /// Whether a request is an IAM, STS or admin API call rather than an S3 request.
     ///
-    /// An S3 request cannot be mistaken for an API call: S3 has no URL-encoded form posts, no
-    /// `Action` parameter on ListBuckets, and no bucket named `-`. A virtual-hosted request is
-    /// never an admin API call, because its path is an object key.
+    /// An S3 request cannot be mistaken for an API call: S3 does not use URL-encoded form posts,
+    /// ListBuckets has no `Action` parameter, and `-` is not a valid bucket name. A virtual-hosted
+    /// request is never an admin API call, because its path is an object key.
     pub fn is_api_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
@@ -112,8 +112,8 @@ impl Api {
         };
         let has_query_parameter =
             |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
-        // An S3 POST to a virtual-hosted bucket also has the path `/`. Unlike an API call, it names
-        // a subresource in its query.
+        // An S3 POST to a virtual-hosted bucket also has the path `/`. Unlike an API call, such a
+        // POST names a subresource in its query.
         let has_only_signature_parameters = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))
@@ -154,8 +154,8 @@ impl Api {
                 Service::Sts => sts::handle(self, &call).await,
             }
         };
-        let outcome: Result<Xml, ApiError> = handle_call.await;
-        Ok(match outcome {
+        let call_result: Result<Xml, ApiError> = handle_call.await;
+        Ok(match call_result {
             Ok(result) => response::success_response(service, &action, &result, &request_id),
             Err(error) => response::error_response(service, &error, &request_id),
         })

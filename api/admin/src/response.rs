@@ -157,12 +157,12 @@ pub(super) fn error_response(service: Service, error: &ApiError, request_id: &st
     } else {
         "Sender"
     };
-    let details = Xml::default()
+    let error_xml = Xml::default()
         .text("Type", fault_type)
         .text("Code", &error.code)
         .text("Message", &error.message);
     let content = Xml::default()
-        .element("Error", details)
+        .element("Error", error_xml)
         .text("RequestId", request_id);
     xml_response(service, "ErrorResponse", &content, status, request_id)
 }

@@ -25,11 +25,12 @@ pub struct AdminConfig {
     /// by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
     pub deployment: Deployment,
-    /// Empty unless [`History::record`] runs.
+    /// The metrics history for the console's charts. Stays empty unless [`History::record`] is
+    /// running.
     pub history: History,
     /// The console's settings. Set only on the console's listener.
     pub console: Option<ConsoleConfig>,
-    /// The operators' commands that the admin API runs; none by default.
+    /// The operator commands that the admin API can run; none by default.
     pub commands: Option<Arc<dyn Commands>>,
 }
 

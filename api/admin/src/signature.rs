@@ -1,5 +1,5 @@
-//! Verifies Signature Version 4 for IAM, STS and admin calls, because the s3s library verifies only
-//! S3 requests. The signature is in a header or in the query. It covers the method, path, query,
+//! Verifies Signature Version 4 for IAM, STS and admin calls. (The s3s library verifies only S3
+//! requests.) The signature is in a header or in the query. It covers the method, path, query,
 //! headers and body.
 //!
 //! The credential scope may name any region, because IAM clients sign for us-east-1 regardless of
@@ -53,7 +53,7 @@ pub async fn verify_signature(
         ApiError::new(
             "MalformedQueryString",
             400,
-            "The query string is not percent-encoded UTF-8.",
+            "The query string is not valid percent-encoded UTF-8.",
         )
     })?;
     let Some(params) = parse_signature(&parts.headers, &query)? else {
@@ -115,10 +115,10 @@ fn parse_signature(
     headers: &HeaderMap,
     query: &Query,
 ) -> Result<Option<SignatureParams>, ApiError> {
-    let mut authorizations = headers.get_all(header::AUTHORIZATION).iter();
-    let authorization = authorizations.next();
+    let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
+    let authorization = authorization_headers.next();
     let has_query_signature = query.has("X-Amz-Signature") || query.has("X-Amz-Credential");
-    if authorizations.next().is_some() || authorization.is_some() && has_query_signature {
+    if authorization_headers.next().is_some() || authorization.is_some() && has_query_signature {
         return Err(incomplete_signature_error(
             "The request must have only one signature.",
         ));
@@ -309,12 +309,12 @@ fn string_to_sign(
             .iter()
             .any(|signed_header| signed_header == name)
     };
-    let must_be_signed =
+    let requires_signature =
         |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
     if let Some(name) = parts
         .headers
         .keys()
-        .find(|name| must_be_signed(name.as_str()) && !is_signed(name.as_str()))
+        .find(|name| requires_signature(name.as_str()) && !is_signed(name.as_str()))
     {
         let message = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
         return Err(ApiError::new("SignatureDoesNotMatch", 403, message));

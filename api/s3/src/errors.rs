@@ -7,7 +7,7 @@ use s3s::{S3Error, S3ErrorCode};
 use std::borrow::Cow;
 pub use tenfour_ops::rejection::Rejection;
 
-/// Creates an error with a standard S3 code and that code's status.
+/// Creates an error with a standard S3 error code. The code determines the HTTP status.
 pub fn rejection(code: S3ErrorCode, message: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection::new(code.as_str().to_owned(), message)
 }

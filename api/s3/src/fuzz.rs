@@ -25,7 +25,7 @@ use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::listing::{encode_token, parse_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
-/// Number of leading input bytes that choose where the body is split.
+/// Number of leading input bytes that are used as offsets at which to split the body into frames.
 const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET_KEY: &str = "secret";
@@ -209,7 +209,7 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
             "unsigned requests may only read, upload and delete"
         );
     }
-    let is_not_v4 = !matches!(
+    let is_not_sigv4 = !matches!(
         admitted_request.signature,
         SignatureKind::Header(_) | SignatureKind::PresignedV4
     );
@@ -220,7 +220,7 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
                 && admitted_request.signature != SignatureKind::Form
         );
     }
-    if is_not_v4 {
+    if is_not_sigv4 {
         return;
     }
     let signed_headers = match &admitted_request.signature {
@@ -237,7 +237,10 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
     for name in parts.headers.keys().map(HeaderName::as_str) {
         let may_be_unsigned = !name.starts_with("x-amz-") || name == "x-amz-content-sha256";
         assert!(
-            may_be_unsigned || signed_headers.iter().any(|signed| signed == name),
+            may_be_unsigned
+                || signed_headers
+                    .iter()
+                    .any(|signed_header| signed_header == name),
             "{name} is not signed"
         );
     }

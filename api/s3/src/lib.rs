@@ -46,8 +46,8 @@ pub struct HttpConfig {
     /// The region that signatures must name; `us-east-1` by default.
     pub region: String,
     /// Base domain for virtual-hosted requests. If the domain is unset, or the request's host is
-    /// not under it, only path-style requests work. In that case a request whose host name begins
-    /// with a bucket's name is rejected.
+    /// not under it, only path-style requests work. Requests to such a host are rejected if the
+    /// host name begins with a bucket's name.
     pub domain: Option<String>,
     /// Where SigV2 is accepted; by default, only in presigned URLs and forms.
     pub sigv2: SigV2,

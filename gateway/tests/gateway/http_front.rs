@@ -529,7 +529,7 @@ async fn oversized_part_list_is_rejected() {
         .send(server.address)
         .await;
     assert!(
-        error_response.text().contains("too many elements"),
+        error_response.text().contains("too many XML elements"),
         "{}",
         error_response.text()
     );

@@ -22,7 +22,7 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
     }
     if actions.is_empty() || actions.len() * resources.len() > EVALUATIONS_MAX {
         let message = format!(
-            "ActionNames and ResourceArns must form between 1 and {EVALUATIONS_MAX} combinations."
+            "The number of ActionNames times the number of ResourceArns must be between 1 and {EVALUATIONS_MAX}."
         );
         return Err(ApiError::new("InvalidInput", 400, message));
     }

@@ -135,8 +135,8 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Returns an empty list for a user feature that is not supported. These calls must succeed,
-/// because IAM tools make them before they delete a user.
+/// Returns an empty list for an unsupported user feature, such as MFA devices. IAM tools list these
+/// features before deleting a user, so the calls must succeed.
 fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
         requested_user(ctx)?;

@@ -68,7 +68,7 @@ pub enum ResourceKind {
     PolicySource,
 }
 
-/// Returns the user or role whose policies a simulation evaluates.
+/// Parses a `PolicySourceArn` into the user or role whose policies are simulated.
 pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
     let name = arn.rsplit('/').next().unwrap_or_default();
     if arn.contains(":user/") {
@@ -134,7 +134,7 @@ impl<'a> CallContext<'a> {
                 return Err(ApiError::new(
                     "ValidationError",
                     400,
-                    "Each tag must have a Key and a Value.",
+                    "Each tag must have a Key.",
                 ));
             };
             let is_duplicate = tags
@@ -153,7 +153,7 @@ impl<'a> CallContext<'a> {
     /// Returns the ARN of the resource that the call acts on.
     pub fn resource_arn(&self, resource_kind: ResourceKind) -> String {
         let directory = self.directory;
-        let arn_for = |kind: &str, name: Option<&str>| {
+        let build_arn = |kind: &str, name: Option<&str>| {
             let path = self.get("Path").unwrap_or("/");
             format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{}", name.unwrap_or("*"))
         };
@@ -163,7 +163,7 @@ impl<'a> CallContext<'a> {
             ResourceKind::User => {
                 let name = self.user_name().ok();
                 let existing_user = name.and_then(|name| directory.user(name).ok());
-                existing_user.map_or_else(|| arn_for("user", name), Document::arn)
+                existing_user.map_or_else(|| build_arn("user", name), Document::arn)
             }
             ResourceKind::KeyOwner | ResourceKind::PolicySource => self
                 .resource_arn_and_tags(resource_kind)
@@ -171,16 +171,16 @@ impl<'a> CallContext<'a> {
             ResourceKind::Group => {
                 let name = self.get("GroupName");
                 let existing_group = name.and_then(|name| directory.group(name).ok());
-                existing_group.map_or_else(|| arn_for("group", name), Document::arn)
+                existing_group.map_or_else(|| build_arn("group", name), Document::arn)
             }
             ResourceKind::Role => {
                 let name = self.get("RoleName");
                 let existing_role = name.and_then(|name| directory.role(name).ok());
-                existing_role.map_or_else(|| arn_for("role", name), Document::arn)
+                existing_role.map_or_else(|| build_arn("role", name), Document::arn)
             }
             ResourceKind::Policy => {
                 let arn = self.existing_resource_arn("PolicyArn");
-                arn.unwrap_or_else(|| arn_for("policy", self.get("PolicyName")))
+                arn.unwrap_or_else(|| build_arn("policy", self.get("PolicyName")))
             }
             ResourceKind::Provider => {
                 let arn = self.existing_resource_arn("OpenIDConnectProviderArn");
@@ -188,7 +188,7 @@ impl<'a> CallContext<'a> {
                     .get("Url")
                     .and_then(|url| url.split_once("://"))
                     .map(|(_, name)| name);
-                arn.unwrap_or_else(|| arn_for("oidc-provider", name))
+                arn.unwrap_or_else(|| build_arn("oidc-provider", name))
             }
         }
     }
@@ -235,8 +235,8 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Returns the ARN in `parameter`. Returns `None` for calls that create the resource, because
-    /// it has no ARN yet.
+    /// Returns the ARN in `parameter`. Returns `None` for calls that create the resource, because a
+    /// new resource has no ARN yet.
     fn existing_resource_arn(&self, parameter: &str) -> Option<String> {
         let is_create = matches!(
             &*self.call.action,
@@ -270,7 +270,7 @@ impl<'a> CallContext<'a> {
 
     /// Returns the permissions boundary of the call's user or role: the requested boundary if the
     /// call sets one, and otherwise the stored boundary.
-    fn boundary(&self) -> Option<&str> {
+    fn permissions_boundary(&self) -> Option<&str> {
         let directory = self.directory;
         match &*self.call.action {
             "CreateUser"
@@ -316,7 +316,7 @@ impl<'a> CallContext<'a> {
             caller::add_resource_tags(&mut context, tags);
         }
         let action = &*self.call.action;
-        if let Some(arn) = self.boundary() {
+        if let Some(arn) = self.permissions_boundary() {
             context.add("iam:PermissionsBoundary", arn);
         }
         let is_attach_or_detach = action.starts_with("Attach") || action.starts_with("Detach");

@@ -1,4 +1,4 @@
-//! Assuming a role, subject to its trust policy.
+//! Implements `AssumeRole`: checks the role's trust policy, and issues a role session.
 
 use super::super::Api;
 use super::super::call::{Call, Parameters};
@@ -96,7 +96,7 @@ impl<'a> SessionRequest<'a> {
     }
 }
 
-/// A caller that wants to assume a role.
+/// The caller of an operation that assumes a role, with the context for its authorization.
 pub struct RoleCaller<'a> {
     pub call: &'a Call,
     /// The caller, with its policies.
@@ -134,20 +134,20 @@ impl RoleCaller<'_> {
             .inherited_condition_keys
             .iter()
             .find(|(name, _)| name == SOURCE_IDENTITY_KEY)
-            .map(|(_, source)| source.clone());
-        if let (Some(inherited_source), Some(requested_source)) =
+            .map(|(_, source_identity)| source_identity.clone());
+        if let (Some(inherited_identity), Some(requested_identity)) =
             (&inherited_source_identity, &request.source_identity)
-            && inherited_source != requested_source
+            && inherited_identity != requested_identity
         {
             let message = "The source identity of a session cannot be changed by role chaining.";
             return Err(ApiError::new("AccessDenied", 403, message));
         }
-        if let Some(requested_source) = &request.source_identity {
+        if let Some(requested_identity) = &request.source_identity {
             self.context
-                .add("sts:SourceIdentity", requested_source.clone());
+                .add("sts:SourceIdentity", requested_identity.clone());
         }
         let directory = directory(config);
-        // A missing role and a role that the caller may not assume return the same error, so that
+        // Return the same error for a missing role as for a denied one, so that
         // callers cannot probe for role names.
         let role_name = request.role_arn.rsplit('/').next().unwrap_or_default();
         let role = directory
@@ -179,10 +179,11 @@ impl RoleCaller<'_> {
         let mut session_condition_keys = request
             .tags
             .condition_keys(&request.inherited_condition_keys)?;
-        if let (None, Some(requested_source)) =
+        if let (None, Some(requested_identity)) =
             (&inherited_source_identity, &request.source_identity)
         {
-            session_condition_keys.push((SOURCE_IDENTITY_KEY.to_owned(), requested_source.clone()));
+            session_condition_keys
+                .push((SOURCE_IDENTITY_KEY.to_owned(), requested_identity.clone()));
         }
         let (role_name, role_id, session_name) = (
             role.entity.name.clone(),
@@ -198,7 +199,7 @@ impl RoleCaller<'_> {
                 name: session_name,
             },
             lifetime_seconds: self
-                .session_duration_seconds(request.parameters, role_max_duration_s)?,
+                .validated_duration_seconds(request.parameters, role_max_duration_s)?,
             policies: session_policies(config, request.parameters)?,
             context: session_condition_keys,
         };
@@ -212,7 +213,7 @@ impl RoleCaller<'_> {
         })
     }
 
-    fn session_duration_seconds(
+    fn validated_duration_seconds(
         &self,
         parameters: &Parameters,
         role_max_duration_s: u64,
@@ -333,18 +334,21 @@ impl AssumedRole {
     /// Builds the response elements common to `AssumeRole` and `AssumeRoleWithWebIdentity`.
     pub fn to_xml(&self) -> Xml {
         let Self {
-            issued_credentials: issued,
+            issued_credentials,
             arn,
             id,
             source_identity,
         } = self;
         Xml::default()
-            .element("Credentials", issued.credentials.clone())
+            .element("Credentials", issued_credentials.credentials.clone())
             .element(
                 "AssumedRoleUser",
                 Xml::default().text("AssumedRoleId", id).text("Arn", arn),
             )
-            .text("PackedPolicySize", issued.packed_size_percent.to_string())
+            .text(
+                "PackedPolicySize",
+                issued_credentials.packed_size_percent.to_string(),
+            )
             .optional_text("SourceIdentity", source_identity.as_ref())
     }
 }

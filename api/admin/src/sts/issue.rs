@@ -1,5 +1,5 @@
-//! Issues temporary credentials. They are derived from a cluster-wide secret, which is created on
-//! first use.
+//! Issues temporary credentials. The credentials are derived from a cluster-wide secret, which is
+//! created on first use.
 
 use super::super::response::{ApiError, Xml};
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use tenfour_ops::{Backend, OpError, now_ms};
 /// Maximum number of attempts to create the cluster-wide secret. An attempt fails if it conflicts
 /// with a concurrent IAM change.
 const ATTEMPTS_MAX: usize = 8;
-const KEY_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
-const KEY_RANDOM_LENGTH: usize = 16;
+const ACCESS_KEY_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+const ACCESS_KEY_RANDOM_CHARS: usize = 16;
 
 /// Parameters of the temporary credentials to issue.
 pub struct CredentialsRequest {
@@ -116,11 +116,11 @@ fn format_date(unix_time_s: u64) -> String {
     iso_date(unix_time_s * 1000).replace(".000Z", "Z")
 }
 
-fn format_access_key(random_bytes: [u8; KEY_RANDOM_LENGTH]) -> String {
-    let letters = random_bytes
+fn format_access_key(random_bytes: [u8; ACCESS_KEY_RANDOM_CHARS]) -> String {
+    let random_chars = random_bytes
         .iter()
-        .map(|byte| char::from(KEY_ALPHABET[usize::from(byte % 32)]));
-    ACCESS_KEY_PREFIX.chars().chain(letters).collect()
+        .map(|byte| char::from(ACCESS_KEY_ALPHABET[usize::from(byte % 32)]));
+    ACCESS_KEY_PREFIX.chars().chain(random_chars).collect()
 }
 
 #[cfg(test)]

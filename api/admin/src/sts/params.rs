@@ -34,7 +34,7 @@ pub fn parse_name<'a>(
     allowed_lengths: RangeInclusive<usize>,
 ) -> Result<&'a str, ApiError> {
     let value = parameters.required(parameter_name)?;
-    let is_allowed =
+    let is_allowed_char =
         |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
     if !allowed_lengths.contains(&value.len()) {
         let constraint = format!(
@@ -44,7 +44,7 @@ pub fn parse_name<'a>(
         );
         return Err(validation_error(parameter_name, value, &constraint));
     }
-    match value.chars().all(is_allowed) {
+    match value.chars().all(is_allowed_char) {
         true => Ok(value),
         false => Err(validation_error(
             parameter_name,
@@ -58,22 +58,22 @@ pub fn parse_name<'a>(
 pub fn parse_duration_seconds(
     parameters: &Parameters,
     default: u64,
-    bounds: RangeInclusive<u64>,
+    allowed_seconds: RangeInclusive<u64>,
 ) -> Result<u64, ApiError> {
     let Some(value) = parameters.get("DurationSeconds") else {
-        return Ok(default.min(*bounds.end()));
+        return Ok(default.min(*allowed_seconds.end()));
     };
     let constraint = || {
         format!(
             "Member must have value between {} and {}",
-            bounds.start(),
-            bounds.end()
+            allowed_seconds.start(),
+            allowed_seconds.end()
         )
     };
     let seconds = value
         .parse()
         .ok()
-        .filter(|seconds| bounds.contains(seconds));
+        .filter(|seconds| allowed_seconds.contains(seconds));
     seconds.ok_or_else(|| validation_error("durationSeconds", value, &constraint()))
 }
 
@@ -190,8 +190,8 @@ impl SessionTags {
         }
     }
 
-    /// Returns the new session's condition keys: one for each requested tag, plus `inherited_keys`.
-    /// Fails if a requested tag would override an inherited tag.
+    /// Returns the new session's condition keys: `inherited_keys`, the requested tags, and the keys
+    /// of the transitive tags. Fails if a requested tag would override an inherited tag.
     pub fn condition_keys(
         &self,
         inherited_keys: &[(String, String)],

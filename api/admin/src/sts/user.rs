@@ -104,13 +104,13 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
         session_policies(&config, &call.parameters)?,
         tags.condition_keys(&[])?,
     );
-    if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &condition_context) {
-        // A user that can own buckets may delegate a subset of its own permissions without an
-        // explicit allow. The caller chooses the federated user's name freely, however, and could
-        // pick a name that a policy grants access to. Mark the name as unauthorized, so that such
-        // grants do not apply.
+    if let Err(denial_error) = caller::authorize(call, &identity, ACTION, &arn, &condition_context)
+    {
+        // A user that can own buckets may delegate a subset of its permissions without an explicit
+        // allow. However, the caller could choose a federated user name to which some policy grants
+        // access. Mark the name as unauthorized, so that such grants do not apply.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
-            return Err(denial);
+            return Err(denial_error);
         }
         session_condition_keys.push((UNAUTHORIZED_NAME_KEY.to_owned(), "true".to_owned()));
     }

@@ -66,8 +66,8 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         session_policies: Vec::new(),
         owner: None,
     };
-    // The session keeps these claims, so that the role's policies can use them in conditions and
-    // policy variables.
+    // The session keeps the claims listed in `SESSION_CLAIMS`, so that the role's policies can use
+    // them in conditions and policy variables.
     let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{provider_name}:{claim}"));
     request.inherited_condition_keys = condition_keys
         .into_iter()

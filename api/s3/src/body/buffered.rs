@@ -2,7 +2,7 @@
 //! declared digests are checked before the S3 library (`s3s`) reads a body.
 //!
 //! The body is passed to the library as a single frame. The library keeps all frames in memory, and
-//! each frame, however short, would otherwise pin a whole receive buffer.
+//! even a short frame would pin a whole receive buffer.
 //!
 //! The library reports every body failure as an internal error. The real error is therefore stored
 //! in a shared `BodyState`, from which the response is built. `BodyState` also holds the body's
@@ -89,8 +89,8 @@ pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
         .is_some_and(|value| value.as_bytes().starts_with(b"STREAMING-"))
 }
 
-/// Wraps a body for `s3s`. The body is received in full when first polled. With `is_aws_chunked`,
-/// digests are not verified here, since they cover the decoded data and not the framed body.
+/// Wraps a body for `s3s`. The body is received in full when first polled. If `is_aws_chunked` is
+/// set, digests are not verified here, because they cover the decoded data.
 pub fn verified_body<B>(
     body: B,
     limits: BodyLimits,
@@ -104,7 +104,7 @@ where
     let state = Arc::<BodyState>::default();
     let shared_state = state.clone();
     let receive_future = async move {
-        let receive_result = receive(body, &limits, &shared_state, &progress).await;
+        let receive_result = receive_whole_body(body, &limits, &shared_state, &progress).await;
         let verify_result = receive_result.and_then(|bytes| {
             if !is_aws_chunked {
                 verify(&bytes, &expected_digests, &[])?;
@@ -138,7 +138,7 @@ where
         .min(limits.max_bytes);
     let deadline = Instant::now() + BODY_TIMEOUT.scaled();
     let mut slow_client_guard = SlowClientGuard::default();
-    let mut tag_count = 0;
+    let mut xml_tag_count = 0;
     let mut bytes = Vec::new();
     loop {
         let next_frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
@@ -162,11 +162,12 @@ where
         if (bytes.len() + data.len()) as u64 > limits.max_bytes {
             return Err(SourceError::Malformed("the request body is too long".into()).into());
         }
-        tag_count += data.iter().filter(|&&byte| byte == b'<').count();
-        if tag_count > limits.max_xml_tags {
-            return Err(
-                SourceError::Malformed("the request body has too many elements".into()).into(),
-            );
+        xml_tag_count += data.iter().filter(|&&byte| byte == b'<').count();
+        if xml_tag_count > limits.max_xml_tags {
+            return Err(SourceError::Malformed(
+                "the request body has too many XML elements".into(),
+            )
+            .into());
         }
         if state.memory_permit.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
             state.reserve(&limits.budget, max_body_len).await?;
@@ -229,7 +230,7 @@ mod tests {
     use std::convert::Infallible;
     use std::pin::pin;
 
-    async fn read(
+    async fn read_body(
         text: &'static str,
         max_bytes: u64,
         headers: &[(&'static str, &'static str)],
@@ -357,19 +358,19 @@ mod tests {
     #[tokio::test]
     async fn digests_and_length_are_verified() {
         assert_eq!(
-            read("hello world", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")])
+            read_body("hello world", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")])
                 .await
                 .unwrap(),
             "hello world"
         );
-        let mismatch_result = read("hello", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await;
+        let mismatch_result = read_body("hello", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await;
         assert_eq!(
             mismatch_result,
             Err(SourceError::ChecksumMismatch("crc32").into())
         );
         let md5_header = "x-amz-checksum-md5";
         assert!(
-            read(
+            read_body(
                 "hello world",
                 11,
                 &[(md5_header, "XrY7u+Ae7tCTyyK7j1rNww==")]
@@ -377,12 +378,13 @@ mod tests {
             .await
             .is_ok()
         );
-        let mismatch_result = read("hello", 11, &[(md5_header, "XrY7u+Ae7tCTyyK7j1rNww==")]).await;
+        let mismatch_result =
+            read_body("hello", 11, &[(md5_header, "XrY7u+Ae7tCTyyK7j1rNww==")]).await;
         assert_eq!(
             mismatch_result,
             Err(SourceError::ChecksumMismatch("md5").into())
         );
-        let missing_trailer = read(
+        let missing_trailer = read_body(
             "hello world",
             11,
             &[("x-amz-trailer", "x-amz-checksum-crc32")],
@@ -396,10 +398,10 @@ mod tests {
             "{missing_trailer:?}"
         );
         let mismatch_result =
-            read("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;
+            read_body("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;
         assert_eq!(mismatch_result, Err(SourceError::Md5Mismatch.into()));
         assert!(matches!(
-            read("hello world", 10, &[]).await,
+            read_body("hello world", 10, &[]).await,
             Err(BodyError::Source(SourceError::Malformed(_)))
         ));
     }

@@ -12,7 +12,7 @@ use thiserror::Error;
 #[error("the signature of a chunk or of the trailers does not match")]
 pub struct WrongSignature;
 
-/// The request's own signature, with which the chain of chunk signatures starts.
+/// The signature of the request's headers, which starts the chain of chunk signatures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedSignature {
     /// `date/region/service/aws4_request`.
@@ -29,7 +29,7 @@ pub struct ChunkVerifier {
     scope: String,
     previous_signature: String,
     expected_signature: String,
-    sha256: Context,
+    chunk_sha256: Context,
 }
 
 impl ChunkVerifier {
@@ -42,7 +42,7 @@ impl ChunkVerifier {
             scope: scope.to_owned(),
             previous_signature: seed_signature.to_owned(),
             expected_signature: String::new(),
-            sha256: Context::new(&SHA256),
+            chunk_sha256: Context::new(&SHA256),
         }
     }
 
@@ -53,17 +53,18 @@ impl ChunkVerifier {
 
     /// Hashes more of the chunk's data.
     pub fn update(&mut self, bytes: &[u8]) {
-        self.sha256.update(bytes);
+        self.chunk_sha256.update(bytes);
     }
 
     /// Ends the chunk, and verifies its signature.
     pub fn end_chunk(&mut self) -> Result<(), WrongSignature> {
-        let sha256 = std::mem::replace(&mut self.sha256, Context::new(&SHA256)).finish();
+        let chunk_sha256 =
+            std::mem::replace(&mut self.chunk_sha256, Context::new(&SHA256)).finish();
         let string_to_sign = chunk_string_to_sign(
             &self.amz_date,
             &self.scope,
             &self.previous_signature,
-            sha256.as_ref(),
+            chunk_sha256.as_ref(),
         );
         self.previous_signature = self.verify(&string_to_sign, &self.expected_signature)?;
         Ok(())

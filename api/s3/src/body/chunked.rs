@@ -49,7 +49,7 @@ enum State {
     /// Reading chunk data, with this many bytes left.
     Data(u64),
     /// Reading the CRLF after the data, with this many bytes left.
-    AfterData(u8),
+    DataCrlf(u8),
     /// Collecting the bytes that follow the final, empty chunk.
     Trailers(Vec<u8>),
     End,
@@ -64,8 +64,8 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Chunks are unsigned if `verifier` is `None`. With `expects_trailers`, signed trailers must
-    /// follow.
+    /// Chunks are unsigned if `verifier` is `None`. If `expects_trailers` is set, signed chunks
+    /// must be followed by signed trailers.
     pub fn new(verifier: Option<ChunkVerifier>, expects_trailers: bool) -> Self {
         Self {
             state: State::ChunkHeader(Vec::new()),
@@ -86,8 +86,8 @@ impl Decoder {
                     let line = std::mem::take(line);
                     self.start_chunk(&line)?;
                 }
-                State::Data(remaining) => {
-                    let available_bytes = usize::try_from(*remaining)
+                State::Data(remaining_bytes) => {
+                    let available_bytes = usize::try_from(*remaining_bytes)
                         .unwrap_or(usize::MAX)
                         .min(frame.len());
                     return Ok(if available_bytes == 0 {
@@ -96,18 +96,18 @@ impl Decoder {
                         DecodeStep::Data(available_bytes)
                     });
                 }
-                State::AfterData(remaining) => {
+                State::DataCrlf(remaining_bytes) => {
                     let Some(&byte) = frame.first() else {
                         return Ok(DecodeStep::NeedInput);
                     };
-                    if byte != if *remaining == 2 { b'\r' } else { b'\n' } {
+                    if byte != if *remaining_bytes == 2 { b'\r' } else { b'\n' } {
                         return Err(FramingError::Malformed(
                             "a chunk's data is not followed by CRLF",
                         ));
                     }
                     frame.advance(1);
-                    *remaining -= 1;
-                    if *remaining == 0 {
+                    *remaining_bytes -= 1;
+                    if *remaining_bytes == 0 {
                         self.state = State::ChunkHeader(Vec::new());
                     }
                 }
@@ -126,16 +126,16 @@ impl Decoder {
 
     /// Records `bytes` as data that the caller took from the front of a frame.
     pub fn consume(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
-        let State::Data(remaining) = &mut self.state else {
-            return Err(FramingError::Malformed("unexpected chunk data"));
+        let State::Data(remaining_bytes) = &mut self.state else {
+            return Err(FramingError::Malformed("data was received outside a chunk"));
         };
         if let Some(verifier) = &mut self.verifier {
             verifier.update(bytes);
         }
-        *remaining = remaining.saturating_sub(bytes.len() as u64);
-        if *remaining == 0 {
+        *remaining_bytes = remaining_bytes.saturating_sub(bytes.len() as u64);
+        if *remaining_bytes == 0 {
             self.end_chunk()?;
-            self.state = State::AfterData(2);
+            self.state = State::DataCrlf(2);
         }
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Decoder {
     /// Signals the end of input, and verifies the trailers.
     pub fn finish(&mut self) -> Result<(), FramingError> {
         match std::mem::replace(&mut self.state, State::End) {
-            State::Trailers(bytes) => self.end_trailers(&bytes),
+            State::Trailers(bytes) => self.parse_and_verify_trailers(&bytes),
             State::End => Ok(()),
             _ => Err(FramingError::Truncated),
         }
@@ -189,7 +189,7 @@ impl Decoder {
         Ok(())
     }
 
-    fn end_trailers(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
+    fn parse_and_verify_trailers(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
         let text = std::str::from_utf8(bytes)
             .map_err(|_| FramingError::Malformed("the trailers are not UTF-8"))?;
         let mut signature = None;
@@ -220,8 +220,8 @@ impl Decoder {
     }
 }
 
-/// Moves bytes from `frame` to `line` up to a CRLF, which is dropped. Returns whether the line is
-/// complete.
+/// Moves bytes from `frame` to `line`, up to the next CRLF, and drops the CRLF. Returns whether the
+/// line is complete.
 fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError> {
     let newline_index = frame.iter().position(|&byte| byte == b'\n');
     let fragment = frame.split_to(newline_index.map_or(frame.len(), |index| index + 1));

@@ -1,5 +1,5 @@
-//! Parses the digests that a request declares for its body: Content-MD5 and `x-amz-checksum-*`, in
-//! headers or announced as a trailer.
+//! Parses the digests that a request declares for its body: Content-MD5 and `x-amz-checksum-*`. A
+//! checksum is either in a header, or in a trailer that a header announces.
 
 use crate::errors::{self, Rejection};
 use crate::query::Query;
@@ -134,7 +134,7 @@ impl ExpectedDigests {
         })
     }
 
-    /// Returns the algorithm that the client chose, if it is one that is stored with objects.
+    /// Returns the client's checksum algorithm, or `None` if there is none or it is transient.
     pub fn kind(&self) -> Option<ChecksumKind> {
         self.checksum
             .as_ref()
@@ -215,7 +215,7 @@ fn parse_checksum_header(headers: &HeaderMap) -> Result<Option<(Algorithm, Vec<u
              algorithm."
         ))
     })?;
-    let value = decode(value.as_bytes(), algorithm.digest_len());
+    let value = decode_digest(value.as_bytes(), algorithm.digest_len());
     let value = value.ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::BadDigest,
@@ -225,7 +225,7 @@ fn parse_checksum_header(headers: &HeaderMap) -> Result<Option<(Algorithm, Vec<u
     Ok(Some((algorithm, value)))
 }
 
-fn decode(text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
+fn decode_digest(text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
     STANDARD
         .decode(text)
         .ok()
@@ -236,7 +236,7 @@ fn decode(text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
 pub fn parse(kind: ChecksumKind, text: &[u8]) -> Option<Checksum> {
     Some(Checksum {
         kind,
-        value: decode(text, kind.bytes())?,
+        value: decode_digest(text, kind.bytes())?,
         parts: None,
     })
 }
@@ -287,7 +287,7 @@ fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejecti
     }
 }
 
-/// Parses the checksum from its trailer.
+/// Finds and parses the trailer that holds a checksum of this kind.
 pub fn parse_trailer_checksum(
     kind: ChecksumKind,
     trailers: &[(String, String)],
@@ -326,7 +326,7 @@ fn parse_trailer_value(
     let value = value.ok_or_else(|| {
         SourceError::Malformed(format!("the declared trailer {header_name} is missing"))
     })?;
-    decode(value.as_bytes(), expected_len).ok_or_else(|| {
+    decode_digest(value.as_bytes(), expected_len).ok_or_else(|| {
         SourceError::Malformed(format!(
             "the {algorithm_name} checksum in the trailer is not valid base64 of the right length"
         ))

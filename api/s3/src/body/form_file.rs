@@ -8,14 +8,14 @@
 use bytes::Bytes;
 
 /// Length of the `--` or CRLF that follows a delimiter.
-const SUFFIX_BYTES: usize = 2;
+const DELIMITER_SUFFIX_BYTES: usize = 2;
 
 /// Separates a file from the rest of the body.
 pub struct FileScanner {
     /// CRLF, two hyphens and the boundary.
     delimiter: Vec<u8>,
     /// Withheld bytes, which may be the start of the delimiter.
-    pending: Vec<u8>,
+    withheld_bytes: Vec<u8>,
     emitted_bytes: u64,
     is_complete: bool,
 }
@@ -25,23 +25,23 @@ impl FileScanner {
     pub fn new(boundary: &[u8]) -> Self {
         Self {
             delimiter: [b"\r\n", boundary].concat(),
-            pending: Vec::new(),
+            withheld_bytes: Vec::new(),
             emitted_bytes: 0,
             is_complete: false,
         }
     }
 
-    /// Takes the next bytes of the body, and returns those that are now known to belong to the
-    /// file.
+    /// Consumes the next bytes of the body, and returns the bytes that are now known to belong to
+    /// the file.
     pub fn push(&mut self, data: &[u8]) -> Bytes {
         if self.is_complete {
             return Bytes::new();
         }
-        let mut bytes = [&self.pending, data].concat();
+        let mut bytes = [&self.withheld_bytes, data].concat();
         let delimiter_len = self.delimiter.len();
         let is_closing_delimiter = |offset: &usize| {
             matches!(
-                bytes.get(offset + delimiter_len..offset + delimiter_len + SUFFIX_BYTES),
+                bytes.get(offset + delimiter_len..offset + delimiter_len + DELIMITER_SUFFIX_BYTES),
                 Some(b"--" | b"\r\n")
             )
         };
@@ -51,8 +51,11 @@ impl FileScanner {
         match file_end {
             Some(end) => bytes.truncate(end),
             None => {
-                self.pending =
-                    bytes.split_off(bytes.len().saturating_sub(delimiter_len + SUFFIX_BYTES));
+                self.withheld_bytes = bytes.split_off(
+                    bytes
+                        .len()
+                        .saturating_sub(delimiter_len + DELIMITER_SUFFIX_BYTES),
+                );
             }
         }
         self.emitted_bytes += bytes.len() as u64;
@@ -66,10 +69,10 @@ impl FileScanner {
 
     /// Returns an upper bound on the file size, given that the body has `unread_bytes` more bytes.
     pub fn max_size(&self, unread_bytes: u64) -> u64 {
-        let received_bytes = self.emitted_bytes + self.pending.len() as u64;
+        let received_bytes = self.emitted_bytes + self.withheld_bytes.len() as u64;
         self.size().unwrap_or(
             (received_bytes + unread_bytes)
-                .saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64),
+                .saturating_sub((self.delimiter.len() + DELIMITER_SUFFIX_BYTES) as u64),
         )
     }
 }

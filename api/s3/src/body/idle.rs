@@ -61,8 +61,8 @@ impl IdleSenders {
         }
     }
 
-    /// Resolves when this client is evicted, because another client needs its connection slot. That
-    /// can happen only after the grace period, counted from this call.
+    /// Resolves when this client is evicted to free its connection slot for another client.
+    /// Eviction is possible only after the grace period, which starts with this call.
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace_period).await;
         let eviction_signal = Arc::<Notify>::default();
@@ -80,7 +80,7 @@ impl IdleSenders {
     }
 }
 
-/// Counts a sender as idle until dropped.
+/// Removes a sender from the idle list when dropped.
 struct IdleGuard<'a> {
     senders: &'a IdleSenders,
     key: IdleKey,

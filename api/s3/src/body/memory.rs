@@ -42,7 +42,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the signal that is active while a request has waited too long for memory.
+    /// Returns the shortage signal, which is set while any request has been waiting for memory for
+    /// longer than `SHORTAGE_THRESHOLD`.
     pub fn shortage(&self) -> &Shortage {
         &self.shortage
     }

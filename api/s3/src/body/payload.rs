@@ -1,6 +1,6 @@
-//! The body of a PUT or a part as a [`Source`]. The source strips the framing, copies each byte
-//! once into the pipeline's buffer, computes the required checksums there, and finally verifies
-//! everything that the client declared.
+//! Adapts the body of a PutObject or UploadPart request to a [`Source`]. The source strips the
+//! framing, copies each byte once into the PUT pipeline's buffer, and computes the required
+//! checksums. At the end, it verifies the size, digests and signatures that the client declared.
 //!
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every
 //! signature, digest and checksum in the request matched, and the body ended where expected.
@@ -130,8 +130,8 @@ pub struct FormFile {
 }
 
 impl BodySource<Incoming> {
-    /// Opens the file of a form upload. Reading fails with [`SourceError::TooLong`] if the file's
-    /// size is above `size_range`, and with [`SourceError::Truncated`] if it is below.
+    /// Opens the file of a form upload. Reading fails with [`SourceError::TooLong`] if the file is
+    /// larger than `size_range` allows, and with [`SourceError::Truncated`] if it is smaller.
     pub fn from_form(
         file: FormFile,
         size_range: &RangeInclusive<u64>,
@@ -173,7 +173,7 @@ pub struct BodySource<B> {
     is_eof: bool,
     progress: BodyProgress,
     slow_client_guard: SlowClientGuard,
-    expected: ExpectedDigests,
+    expected_digests: ExpectedDigests,
     hashers: Option<Hashers>,
     transient_verifier: Option<TransientVerifier>,
     sha256: Option<(DigestContext, [u8; 32])>,
@@ -192,10 +192,10 @@ where
         expected_digests: ExpectedDigests,
         stored_kinds: &[ChecksumKind],
     ) -> Self {
-        let mut kinds: Vec<ChecksumKind> = stored_kinds.to_vec();
-        kinds.extend(expected_digests.kind());
-        kinds.sort_unstable();
-        kinds.dedup();
+        let mut checksum_kinds: Vec<ChecksumKind> = stored_kinds.to_vec();
+        checksum_kinds.extend(expected_digests.kind());
+        checksum_kinds.sort_unstable();
+        checksum_kinds.dedup();
         Self {
             body,
             size,
@@ -211,8 +211,8 @@ where
                 .transient_checksum
                 .clone()
                 .map(TransientVerifier::new),
-            expected: expected_digests,
-            hashers: Some(Hashers::new(kinds)),
+            expected_digests,
+            hashers: Some(Hashers::new(checksum_kinds)),
             sha256: sha256.map(|expected_sha256| (DigestContext::new(&SHA256), expected_sha256)),
         }
     }
@@ -276,7 +276,7 @@ where
             SourceError::Malformed("internal error: the request body was finalized twice".into())
         })?;
         let checksums = hashers.finish(&digests);
-        if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
+        if self.expected_digests.md5.is_some() && self.expected_digests.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some((sha256, expected_sha256)) = self.sha256.take()
@@ -284,7 +284,7 @@ where
         {
             return Err(SourceError::SignatureMismatch);
         }
-        if let Some(declared_checksum) = &self.expected.checksum {
+        if let Some(declared_checksum) = &self.expected_digests.checksum {
             verify_checksum(declared_checksum, &checksums)?;
         }
         let trailers = self
@@ -292,7 +292,7 @@ where
             .as_ref()
             .map(Decoder::trailers)
             .unwrap_or_default();
-        if let Some(kind) = self.expected.trailer_kind {
+        if let Some(kind) = self.expected_digests.trailer_kind {
             verify_checksum(&parse_trailer_checksum(kind, trailers)?, &checksums)?;
         }
         if let Some(verifier) = self.transient_verifier.take() {
@@ -349,15 +349,15 @@ where
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        let remaining = self.size - self.bytes_read;
-        if remaining == 0 {
+        let remaining_bytes = self.size - self.bytes_read;
+        if remaining_bytes == 0 {
             return Ok(0);
         }
         let available_bytes = self.wait_for_data().await?;
         if available_bytes == 0 {
             return Err(SourceError::Truncated);
         }
-        if available_bytes as u64 > remaining {
+        if available_bytes as u64 > remaining_bytes {
             return Err(SourceError::TooLong);
         }
         let chunk = self.frame.split_to(available_bytes.min(buffer.len()));
@@ -380,7 +380,7 @@ where
     }
 
     fn wants_md5(&self) -> bool {
-        self.expected.md5.is_some()
+        self.expected_digests.md5.is_some()
     }
 
     fn wants_crc64(&self) -> bool {

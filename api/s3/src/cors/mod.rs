@@ -32,7 +32,7 @@ const VARY_VALUE: HeaderValue = HeaderValue::from_static(
 /// Methods that a preflight may request.
 const ALLOWED_METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
-/// Maximum number of headers that a preflight may ask about. This bounds the work of an
+/// Maximum number of headers that a preflight may list. This bounds the work of an
 /// unauthenticated request, since each header is compared with all of a bucket's rules.
 const PREFLIGHT_HEADERS_MAX: usize = 100;
 
@@ -42,7 +42,7 @@ const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 /// Applies buckets' CORS rules.
 pub struct Cors {
     backend: Arc<dyn Backend>,
-    refresher: ConfigRefresher,
+    config_refresher: ConfigRefresher,
     last_refresh_at: Mutex<Option<Instant>>,
     domain: Option<String>,
 }
@@ -57,10 +57,10 @@ pub struct CorsRequest {
 impl Cors {
     /// `domain` is the base domain of virtual-hosted buckets.
     pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>) -> Self {
-        let refresher = ConfigRefresher::new(backend.clone());
+        let config_refresher = ConfigRefresher::new(backend.clone());
         Self {
             backend,
-            refresher,
+            config_refresher,
             last_refresh_at: Mutex::default(),
             domain: domain.cloned(),
         }
@@ -106,21 +106,21 @@ impl Cors {
             }
             Ok(response)
         };
-        let is_fresh = self
+        let are_rules_fresh = self
             .last_refresh_at
             .lock()
             .is_some_and(|refreshed_at| refreshed_at.elapsed() < RULES_MAX_AGE);
-        let cached_response = build_response(self.rules(&bucket));
-        if is_fresh && cached_response.is_ok() {
+        let cached_response = build_response(self.rules_for_bucket(&bucket));
+        if are_rules_fresh && cached_response.is_ok() {
             return cached_response;
         }
-        // The cached rules are old, or they reject the request. Refresh them, because they may have
-        // just changed.
+        // The cached rules are old, or they reject the request. Refresh the rules, because they may
+        // have just changed.
         let started_at = Instant::now();
-        match self.refresher.refresh().await {
+        match self.config_refresher.refresh().await {
             Ok(_) => {
                 *self.last_refresh_at.lock() = Some(started_at);
-                build_response(self.rules(&bucket))
+                build_response(self.rules_for_bucket(&bucket))
             }
             // Fall back to the cached rules. This is safe, because the request that follows the
             // preflight is still authorized as usual.
@@ -147,7 +147,7 @@ impl Cors {
     /// Adds CORS headers to a response, including an error response, if a bucket rule matches the
     /// origin.
     pub fn add_headers(&self, request: &CorsRequest, headers: &mut HeaderMap) {
-        let Some(rules) = self.rules(&request.bucket) else {
+        let Some(rules) = self.rules_for_bucket(&request.bucket) else {
             return;
         };
         headers.append(VARY, VARY_VALUE);
@@ -163,7 +163,7 @@ impl Cors {
         }
     }
 
-    fn rules(&self, bucket: &BucketName) -> Option<Arc<CorsRules>> {
+    fn rules_for_bucket(&self, bucket: &BucketName) -> Option<Arc<CorsRules>> {
         let config = self.backend.config();
         let bucket_id = config.buckets.get(bucket)?.id;
         CorsRules::for_bucket(config.settings.get(&bucket_id)?)

@@ -1,4 +1,5 @@
-//! A bucket's CORS configuration: validated when it is set, and parsed once per version.
+//! A bucket's CORS configuration: validated when it is set, and parsed once per version of the
+//! bucket's settings.
 
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
@@ -36,7 +37,7 @@ struct Rule {
 #[derive(Clone, Copy, Debug)]
 pub struct RuleMatch<'a> {
     rule: &'a Rule,
-    is_wildcard: bool,
+    is_wildcard_origin: bool,
 }
 
 impl CorsRules {
@@ -70,7 +71,7 @@ impl CorsRules {
             let origin_pattern = allowed_origins
                 .iter()
                 .find(|pattern| wildcard_matches(pattern, origin))?;
-            let is_allowed = |name: &String| {
+            let is_header_allowed = |name: &String| {
                 rule.allowed_headers
                     .iter()
                     .any(|pattern| wildcard_matches(pattern, name))
@@ -78,10 +79,10 @@ impl CorsRules {
             let is_match = allowed_methods
                 .iter()
                 .any(|allowed_method| allowed_method == method)
-                && header_names.iter().all(is_allowed);
+                && header_names.iter().all(is_header_allowed);
             is_match.then_some(RuleMatch {
                 rule,
-                is_wildcard: origin_pattern == WILDCARD,
+                is_wildcard_origin: origin_pattern == WILDCARD,
             })
         })
     }
@@ -125,7 +126,7 @@ impl Rule {
 impl RuleMatch<'_> {
     /// Adds the rule's CORS headers to a response.
     pub fn add_headers(&self, headers: &mut HeaderMap, origin: &HeaderValue) {
-        if self.is_wildcard {
+        if self.is_wildcard_origin {
             headers.insert(
                 ACCESS_CONTROL_ALLOW_ORIGIN,
                 HeaderValue::from_static(WILDCARD),

@@ -22,7 +22,7 @@ use tenfour_types::{BucketName, ObjectKey, VersionRef};
 /// features. Stores the [`Requester`] and the [`AccessRequest`] in the request's extensions.
 pub struct AccessCheck {
     backend: Arc<dyn Backend>,
-    refresher: ConfigRefresher,
+    config_refresher: ConfigRefresher,
     key_usage: KeyUsageRecorder,
 }
 
@@ -36,7 +36,7 @@ struct AccessTarget<'a> {
 impl AccessCheck {
     pub fn new(backend: Arc<dyn Backend>, key_usage: KeyUsageRecorder) -> Self {
         Self {
-            refresher: ConfigRefresher::new(backend.clone()),
+            config_refresher: ConfigRefresher::new(backend.clone()),
             backend,
             key_usage,
         }
@@ -54,11 +54,11 @@ impl AccessCheck {
         }
         match self.authorize(access_request.clone(), target).await {
             Ok(access_request) => Ok(access_request),
-            // `authorize` refreshes the configuration only for signed requests. Refresh it here for
-            // anonymous requests, through the rate-limited refresher, because anonymous clients can
-            // cause any number of denials.
+            // `authorize` refreshes the configuration only for signed requests. Anonymous clients
+            // can cause any number of denials, so their refreshes go through the rate-limited
+            // refresher.
             Err(_) => {
-                self.refresher.refresh().await?;
+                self.config_refresher.refresh().await?;
                 self.authorize(access_request, target).await
             }
         }
@@ -90,8 +90,8 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
         self.key_usage.record(&requester, "s3");
-        // Use the headers as the client sent them, because normalization hides some stored headers
-        // from the library.
+        // Use the headers as the client sent them. Normalization hides from the library some
+        // headers that are stored with the object.
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;

@@ -16,16 +16,16 @@ use tenfour_ops::sessions;
 use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError};
 
-/// Gives the S3 library the secret keys of users.
+/// Supplies users' secret keys to the S3 library.
 pub struct SecretKeyProvider {
     backend: Arc<dyn Backend>,
-    refresher: ConfigRefresher,
+    config_refresher: ConfigRefresher,
 }
 
 impl SecretKeyProvider {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self {
-            refresher: ConfigRefresher::new(backend.clone()),
+            config_refresher: ConfigRefresher::new(backend.clone()),
             backend,
         }
     }
@@ -33,7 +33,7 @@ impl SecretKeyProvider {
     /// Returns the latest configuration. Concurrent callers share one refresh, so unauthenticated
     /// requests cannot overload the metadata service through this call.
     pub async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
-        self.refresher.refresh().await
+        self.config_refresher.refresh().await
     }
 }
 
@@ -54,7 +54,7 @@ impl S3Auth for SecretKeyProvider {
         if let Some(secret) = lookup_secret_key(&self.backend.config(), access_key) {
             return Ok(secret);
         }
-        let config = self.refresher.refresh().await.map_err(to_s3_error)?;
+        let config = self.config_refresher.refresh().await.map_err(to_s3_error)?;
         lookup_secret_key(&config, access_key).ok_or_else(|| {
             let message = "The AWS Access Key Id you provided does not exist in our records.";
             to_s3_error(errors::rejection(S3ErrorCode::InvalidAccessKeyId, message))

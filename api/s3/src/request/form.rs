@@ -1,8 +1,8 @@
-//! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams
-//! like the body of a PUT.
+//! Receives a browser form (`multipart/form-data`) up to the start of its file. The file is then
+//! streamed like the body of a PUT.
 //!
-//! s3s would buffer the whole file in memory. It therefore routes a [`placeholder_request`]
-//! instead, and the real form is passed in that request's extensions.
+//! s3s would buffer the whole file in memory, so it is given a [`placeholder_request`] instead, and
+//! the real form is passed in that request's extensions.
 
 use crate::body::form_file::FileScanner;
 use crate::body::payload::FormFile;
@@ -28,7 +28,8 @@ pub const FIELDS_BYTES_MAX: usize = 256 << 10;
 /// received whole, so that its file can be packed into a stripe with other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
-/// Maximum boundary length. RFC 2046 allows 72 bytes, including the leading hyphens.
+/// Maximum boundary length. This is more lenient than RFC 2046, which allows 72 bytes, including
+/// the leading hyphens.
 const BOUNDARY_BYTES_MAX: usize = 256;
 /// Placeholder for the file name in field values.
 const FILE_NAME_PLACEHOLDER: &str = "${filename}";
@@ -36,7 +37,7 @@ const FILE_NAME_PLACEHOLDER: &str = "${filename}";
 /// The fields before the file, by lower-case name. If a field is repeated, the last value wins.
 pub type FormFields = BTreeMap<String, String>;
 
-/// A form whose file is still to be read.
+/// A form whose fields have been parsed, but whose file has not been read yet.
 pub struct FormUpload {
     /// Form fields, with `${filename}` substituted.
     pub fields: FormFields,

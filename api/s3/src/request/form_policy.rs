@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use time::OffsetDateTime;
 
-/// Form fields that the policy need not cover with a condition. `EXEMPT_PREFIXES` exempts further
+/// Form fields that need no matching condition in the policy. `EXEMPT_PREFIXES` exempts further
 /// fields by prefix.
 const EXEMPT_FIELDS: [&str; 5] = [
     "awsaccesskeyid",
@@ -38,7 +38,7 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
     let Some(policy) = fields.get("policy") else {
         return Ok(min_bytes..=max_bytes);
     };
-    let (expiration, conditions) = parse(policy)?;
+    let (expiration, conditions) = parse_policy(policy)?;
     if OffsetDateTime::now_utc() >= expiration {
         return Err(access_denied_error("Policy expired."));
     }
@@ -92,7 +92,7 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
     }
 }
 
-fn parse(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
+fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
     let encoded_policy: String = encoded_policy.split_ascii_whitespace().collect();
     let json = STANDARD
         .decode(encoded_policy)
@@ -155,15 +155,15 @@ fn parse_condition(condition_json: &Value) -> Option<Condition> {
         let (name, value) = object.iter().next().filter(|_| object.len() == 1)?;
         return field_condition(name, value, false);
     }
-    let [operator, first, second] = condition_json.as_array()?.as_slice() else {
+    let [operator, first_operand, second_operand] = condition_json.as_array()?.as_slice() else {
         return None;
     };
     match operator.as_str()?.to_ascii_lowercase().as_str() {
-        "eq" => field_condition(first.as_str()?, second, false),
-        "starts-with" => field_condition(first.as_str()?, second, true),
+        "eq" => field_condition(first_operand.as_str()?, second_operand, false),
+        "starts-with" => field_condition(first_operand.as_str()?, second_operand, true),
         "content-length-range" => Some(Condition::ContentLengthRange(
-            parse_size(first)?,
-            parse_size(second)?,
+            parse_size(first_operand)?,
+            parse_size(second_operand)?,
         )),
         _ => None,
     }

@@ -1,4 +1,5 @@
-//! Authentication of browser forms: a SigV4 or SigV2 signature of the policy, or none.
+//! Authenticates browser forms. A form either has a SigV4 or SigV2 signature of its policy, or is
+//! anonymous.
 
 use super::auth::conditions::form_signature_conditions;
 use super::form::FormFields;
@@ -14,7 +15,7 @@ use tenfour_ops::requester::Requester;
 use tenfour_types::sigv4::{ALGORITHM, SigningKey};
 use time::{Duration, OffsetDateTime};
 
-/// Maximum age of a SigV4 form, whatever its policy says (the S3 limit).
+/// Maximum age of a SigV4 form, regardless of its policy's expiration. Matches the S3 limit.
 const FORM_AGE_MAX: Duration = Duration::days(7);
 
 /// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant
@@ -102,7 +103,7 @@ fn parse_credential<'a>(
         terminator @ "aws4_request",
         service @ "s3",
         region,
-        day,
+        credential_day,
         access_key,
     ] = credential_parts[..]
     else {
@@ -124,14 +125,14 @@ fn parse_credential<'a>(
             "The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned(),
         )
     })?;
-    // The signing key is derived from the date in the credential (`day`), so that date must be
+    // The signing key is derived from the date in the credential (`credential_day`), so that date must be
     // recent too.
-    let key_date = dates::parse(&format!("{day}T120000Z"));
+    let signing_key_date = dates::parse(&format!("{credential_day}T120000Z"));
     let is_recent = |date: OffsetDateTime, slack| {
         (OffsetDateTime::now_utc() - date).abs() <= FORM_AGE_MAX + slack
     };
     if !is_recent(date, Duration::ZERO)
-        || !key_date.is_some_and(|date| is_recent(date, Duration::DAY))
+        || !signing_key_date.is_some_and(|date| is_recent(date, Duration::DAY))
     {
         let message =
             "The form's signature date differs from the server's time by more than seven days.";
@@ -140,7 +141,7 @@ fn parse_credential<'a>(
             message,
         ));
     }
-    Ok((access_key, [day, region, service, terminator]))
+    Ok((access_key, [credential_day, region, service, terminator]))
 }
 
 async fn fetch_secret_key(

@@ -75,8 +75,8 @@ pub struct AdmittedRequest {
     pub payload: Option<PayloadInfo>,
 }
 
-/// Admits or rejects a request. Also copies headers that were sent as query parameters into
-/// `parts`.
+/// Admits or rejects a request. Also adds to `parts` the headers that were sent as query
+/// parameters.
 pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest, Rejection> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
         errors::rejection(
@@ -213,8 +213,8 @@ fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool
         && addresses_object(parts, rules)
 }
 
-/// Rejects an invalid bucket name in the path. Unlike the library's error, this one explains what
-/// is wrong with the name.
+/// Rejects an invalid bucket name in the path. Unlike the S3 library's error, the error from this
+/// check explains what is wrong with the name.
 pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Rejection> {
     let path = parts.uri.path().trim_start_matches('/');
     let name = path.split_once('/').map_or(path, |(name, _)| name);
@@ -261,8 +261,7 @@ fn parse_payload(
     let (framing, sha256) = parse_framing(headers)?;
     let allows_chunks = match signature {
         SignatureKind::Header(_) => true,
-        // Unsigned chunks are acceptable in an anonymous request, because it has no signature that
-        // they could bypass.
+        // An anonymous request has no signature to bypass, so it may use unsigned chunks.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };

@@ -1,5 +1,5 @@
 //! Extracts the request headers that are stored with an object, and re-exports the check for
-//! unsupported ones.
+//! unsupported headers.
 
 pub use super::unsupported::check_headers as reject_unsupported;
 use crate::errors::{self, Rejection};
@@ -72,12 +72,12 @@ fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>
 }
 
 fn without_aws_chunked(encodings: &str) -> String {
-    let should_keep =
+    let is_content_encoding =
         |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
     encodings
         .split(',')
         .map(str::trim)
-        .filter(should_keep)
+        .filter(is_content_encoding)
         .collect::<Vec<_>>()
         .join(",")
 }

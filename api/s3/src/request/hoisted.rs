@@ -61,7 +61,7 @@ pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<()
         is_hoisted_header(name) && !is_ignorable_empty_parameter(name, value)
     }) {
         match joined_values(headers, name).filter(|header_value| !header_value.is_empty()) {
-            None => insert(headers, name, value)?,
+            None => insert_header(headers, name, value)?,
             Some(header_value) if header_value.trim() == value.trim() => {}
             Some(_) => {
                 let message = format!(
@@ -86,7 +86,7 @@ fn is_hoisted_header(name: &str) -> bool {
     let lowercase_name = name.to_ascii_lowercase();
     match lowercase_name.trim_start_matches("x-amz-") {
         // As in S3, these two parameters are honoured only if they are in lower case. Older Go SDKs
-        // capitalize them.
+        // capitalize the names, and S3 then ignores the parameters.
         "expected-bucket-owner" | "source-expected-bucket-owner" => name == lowercase_name,
         "checksum-algorithm" | "checksum-mode" | "checksum-type" => true,
         // Ignore checksum values: the JavaScript SDK puts the checksum of an empty body into
@@ -95,8 +95,8 @@ fn is_hoisted_header(name: &str) -> bool {
     }
 }
 
-/// Whether to ignore a parameter because its value is empty. Otherwise it could conflict with a
-/// header of the same name.
+/// Whether to ignore a parameter because its value is empty. If it were not ignored, the empty
+/// value could conflict with a header of the same name.
 fn is_ignorable_empty_parameter(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::keeps_empty_value(&name.to_ascii_lowercase())
 }
@@ -110,13 +110,13 @@ fn copy_missing_headers(
 ) -> Result<(), Rejection> {
     for (name, value) in query.pairs() {
         if predicate(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
-            insert(headers, name, value)?;
+            insert_header(headers, name, value)?;
         }
     }
     Ok(())
 }
 
-fn insert(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Rejection> {
+fn insert_header(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Rejection> {
     let (name, value) = parse_header(name, value)?;
     headers.insert(name, value);
     Ok(())

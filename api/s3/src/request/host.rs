@@ -1,9 +1,9 @@
 //! Virtual-hosted-style addressing: determines which bucket a request's `Host` names.
 //!
 //! A client names its bucket either in the path or as a host prefix, as in `photos.s3.example.com`.
-//! The prefix is honoured only under the configured domain. Other hosts use path-style addressing,
-//! which would misread a virtual-hosted request: ListObjects would become ListBuckets, and
-//! DeleteObject would become DeleteBucket.
+//! The prefix is honoured only under the configured domain. Requests to other hosts are parsed as
+//! path-style, which would misinterpret a virtual-hosted request: ListObjects would become
+//! ListBuckets, and DeleteObject would become DeleteBucket.
 //!
 //! A request is therefore *misaddressed*, and is rejected, if its host is outside the domain and
 //! starts with a bucket's name ([`MisaddressedRequestHandler`]).
@@ -132,14 +132,14 @@ impl S3Host for VirtualHostDomain {
     }
 }
 
-/// Returns whether the host has several labels, so that it could start with a bucket name.
+/// Returns whether the host name has several DNS labels, so that it could start with a bucket name.
 fn may_have_bucket_prefix(host: &str) -> bool {
     host_name(host).is_some_and(|host| host.contains('.'))
 }
 
-/// Rejects a ListBuckets request that was meant as an object listing. This happens, for example,
-/// when the host names a bucket that does not exist. A mirroring client would mistake the
-/// ListBuckets response for an empty bucket, and delete its own copies.
+/// Rejects a request that parses as ListBuckets, but was meant as an object listing. This happens,
+/// for example, when the host names a bucket that does not exist. A mirroring client would mistake
+/// the ListBuckets response for an empty bucket, and delete its own copies.
 pub fn check_list_buckets(
     operation: &str,
     headers: &HeaderMap,
@@ -224,7 +224,7 @@ impl HostBucket {
              gateway's `domain` for virtual-hosted buckets. Set `domain = \"{parent_domain}\"` in the \
              gateway's configuration (`tenfour up --domain {parent_domain}`), or configure the client to \
              use path-style addressing. If '{host}' is the gateway's own name, set `domain` to \
-             that."
+             '{host}'."
         );
         errors::rejection(S3ErrorCode::InvalidRequest, message)
     }
@@ -236,7 +236,7 @@ impl HostBucket {
 /// the bucket is taken from the host, as the client intended.
 pub struct MisaddressedRequestHandler {
     bucket_resolver: BucketResolver,
-    refresher: ConfigRefresher,
+    config_refresher: ConfigRefresher,
     /// The service that verifies and rejects these requests.
     pub service: S3Service,
 }
@@ -248,7 +248,7 @@ impl MisaddressedRequestHandler {
         domain: Option<&String>,
         mut builder: S3ServiceBuilder,
     ) -> Self {
-        let refresher = ConfigRefresher::new(backend.clone());
+        let config_refresher = ConfigRefresher::new(backend.clone());
         let bucket_resolver = BucketResolver {
             backend,
             domain: domain.cloned(),
@@ -257,7 +257,7 @@ impl MisaddressedRequestHandler {
         builder.set_route(bucket_resolver.clone());
         Self {
             bucket_resolver,
-            refresher,
+            config_refresher,
             service: builder.build(),
         }
     }
@@ -284,7 +284,7 @@ impl MisaddressedRequestHandler {
         if self.bucket_resolver.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
-        self.refresher.refresh().await?;
+        self.config_refresher.refresh().await?;
         let host_bucket = self
             .bucket_resolver
             .resolve(host)
@@ -298,8 +298,8 @@ impl MisaddressedRequestHandler {
 
 /// Returns whether the request, read as path-style, deletes exactly this bucket. Such a request is
 /// let through, so that an operator can delete a bucket whose name makes the host unusable. If the
-/// client instead meant to delete an object of that name, the request fails unless the bucket is
-/// empty.
+/// client meant to delete an object of that name instead, no data is lost: DeleteBucket fails
+/// unless the bucket is empty.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
@@ -386,7 +386,7 @@ mod tests {
     fn only_subdomains_name_a_bucket() {
         for domain in ["s3.example:9000", "S3.Example", "s3.example."] {
             let resolver = VirtualHostDomain(domain.into());
-            let bucket_of = |host: &str| {
+            let bucket_for_host = |host: &str| {
                 resolver
                     .parse_host_header(host)
                     .unwrap()
@@ -400,9 +400,12 @@ mod tests {
                 "photos.s3.example.",
                 "photos.s3.example.:9000",
             ] {
-                assert_eq!(bucket_of(host).as_deref(), Some("photos"), "{host}");
+                assert_eq!(bucket_for_host(host).as_deref(), Some("photos"), "{host}");
             }
-            assert_eq!(bucket_of("a.b.s3.example:9000").as_deref(), Some("a.b"));
+            assert_eq!(
+                bucket_for_host("a.b.s3.example:9000").as_deref(),
+                Some("a.b")
+            );
             for host in [
                 "s3.example:9000",
                 "localhost:9000",
@@ -413,7 +416,7 @@ mod tests {
                 "",
                 ".s3.example",
             ] {
-                assert_eq!(bucket_of(host), None, "{host}");
+                assert_eq!(bucket_for_host(host), None, "{host}");
             }
         }
     }

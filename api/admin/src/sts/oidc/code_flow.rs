@@ -1,7 +1,7 @@
 //! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
 //!
 //! The state, nonce and code verifier are separate hashes of one secret per sign-in attempt.
-//! Observing one of them reveals neither the secret nor the other two.
+//! Knowing one of these values reveals neither the secret nor the other two.
 
 use super::fetch::{self, FormPost, Resource};
 use super::jwt::UnverifiedToken;
@@ -27,7 +27,7 @@ impl SignInError {
     pub fn unknown_provider(name: &str) -> Self {
         Self(format!(
             "The gateway's configuration has no [[sign_in]] entry with the name {:?}",
-            truncate(name)
+            truncate_for_quoting(name)
         ))
     }
 
@@ -48,20 +48,20 @@ impl SignInError {
     pub fn rejected(reason: &str) -> Self {
         Self(format!(
             "Sign-in with the identity provider failed: {}",
-            truncate(reason)
+            truncate_for_quoting(reason)
         ))
     }
 }
 
-fn truncate(message: &str) -> String {
+fn truncate_for_quoting(message: &str) -> String {
     message.chars().take(QUOTED_CHARS_MAX).collect()
 }
 
 impl From<ProviderError> for SignInError {
     fn from(error: ProviderError) -> Self {
         match error {
-            // Log the connection details but do not show them to the user, because unauthenticated
-            // users can start a sign-in.
+            // Anyone can start a sign-in without authenticating, so log the connection details
+            // instead of returning them.
             ProviderError::Unreachable(error) => {
                 tracing::warn!(
                     error = error.to_string(),
@@ -189,8 +189,8 @@ impl OAuthClient {
                 authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
         }
-        // Some providers treat a `client_id` alongside Basic authentication as a second
-        // authentication method, which RFC 6749 forbids.
+        // Omit `client_id` with Basic authentication. Some providers treat it as a second
+        // authentication method, and RFC 6749 allows only one.
         if authorization.is_none() {
             fields.push(("client_id", self.id.as_str()));
         }
@@ -203,7 +203,7 @@ impl OAuthClient {
             .map_err(ProviderError::from)?;
         let response: TokenResponse = serde_json::from_slice(&response).map_err(|_| {
             SignInError::rejected(
-                "the provider's response has no ID token; check that it supports the `openid` scope",
+                "the provider's response has no ID token; check that the provider supports the `openid` scope",
             )
         })?;
         // Only the nonce is checked here, because STS does not know about the sign-in attempt. STS

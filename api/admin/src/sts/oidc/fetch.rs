@@ -1,15 +1,16 @@
 //! HTTP client for identity providers.
 //!
-//! The destination of a request is not trusted. It can be chosen by any principal that may create
-//! providers, by the providers themselves, and by their DNS servers. These rules prevent
-//! server-side request forgery:
+//! The destination of a request is not trusted: any principal that may create providers can choose
+//! it, and so can the providers and their DNS servers. The following rules prevent server-side
+//! request forgery:
 //!
 //! - HTTPS is required, unless both the provider's URL and the requested URL are on localhost.
 //! - A host may resolve to a loopback or link-local address only if the provider is on localhost,
 //!   or `local_identity_providers` is set. The check applies to the resolved addresses, not to host
 //!   names.
 //! - Redirects are not followed.
-//! - The caller is never given a raw response, only public keys or the signing-in user's token.
+//! - Clients never receive a provider's raw response. Only public keys and the ID token of the user
+//!   who is signing in are extracted from it.
 
 use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
@@ -26,16 +27,16 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 /// Maximum size of a response body.
-const DOCUMENT_BYTES_MAX: usize = 256 << 10;
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Timeout for a whole request, including the response body.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of a host's addresses to try.
 const ADDRESSES_MAX: usize = 4;
 /// Timeout for connecting. Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for the DNS lookup when a proxy is used. A failed lookup is not an error then, because
-/// the proxy can resolve the name itself.
-const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the DNS lookup when a proxy is used. In that case a failed lookup is not an error,
+/// because the proxy can resolve the name itself.
+const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FetchError {
@@ -111,8 +112,9 @@ async fn fetch_with_lookup(
     let fetch_future = async {
         let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_local;
         let addresses = if !forbids_local_addresses && is_proxied(&uri) {
-            // Let the proxy resolve the name, unless it resolves to a local address.
-            let resolved_addresses = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), lookup)
+            // Connect directly if the name resolves to a local address. Otherwise let the proxy
+            // resolve the name.
+            let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), lookup)
                 .await
                 .ok()
                 .and_then(Result::ok);
@@ -171,7 +173,7 @@ async fn send_request(
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     // Kubernetes serves its keys only as `application/jwk-set+json`, and responds with 406 to a
     // request that accepts only plain JSON.
-    let accept = match resource {
+    let accept_header = match resource {
         Resource::Keys => "application/jwk-set+json, application/json",
         Resource::Discovery | Resource::Form(_) => "application/json",
     };
@@ -185,7 +187,7 @@ async fn send_request(
     };
     request = request
         .header(header::HOST, authority)
-        .header(header::ACCEPT, accept);
+        .header(header::ACCEPT, accept_header);
     if let Resource::Form(FormPost {
         authorization: Some(authorization),
         ..
@@ -202,7 +204,7 @@ async fn send_request(
     if response.status() != StatusCode::OK {
         return Err(HttpError::Status(response.status()));
     }
-    let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX)
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
         .collect()
         .await;
     Ok(body.map_err(HttpError::Body)?.to_bytes())

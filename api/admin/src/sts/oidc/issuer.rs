@@ -25,10 +25,10 @@ pub enum IssuerError {
     Tls(#[from] TlsClientError),
     /// The token file is unreadable.
     #[error("cannot read the token file {0}: {1}")]
-    Read(PathBuf, io::Error),
+    ReadTokenFile(PathBuf, io::Error),
     /// The token file is empty, or not a valid header value.
-    #[error("the token file {0} does not contain a token")]
-    NoToken(PathBuf),
+    #[error("the token file {0} does not contain a token: it is empty, or has invalid characters")]
+    InvalidTokenFile(PathBuf),
     /// The task that reads the files panicked or was cancelled.
     #[error(transparent)]
     Task(#[from] JoinError),
@@ -144,7 +144,7 @@ impl Issuer<'_> {
     ///
     /// A discovery document can name any host. The token is therefore sent only to the issuer's own
     /// origin, or to a host whose certificate the configured CA has signed. The second case is for
-    /// Kubernetes, whose discovery document locates the keys at the API server's IP address.
+    /// Kubernetes, whose discovery document gives a key URL with the API server's IP address.
     pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig {
             token_file: Some(file),
@@ -172,13 +172,13 @@ fn origin(uri: &Uri) -> (Option<&str>, Option<&str>, u16) {
 }
 
 fn read_token(file: &Path) -> Result<HeaderValue, IssuerError> {
-    let text =
-        std::fs::read_to_string(file).map_err(|error| IssuerError::Read(file.to_owned(), error))?;
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| IssuerError::ReadTokenFile(file.to_owned(), error))?;
     let token = text.trim();
     let header = HeaderValue::from_str(&format!("Bearer {token}"))
         .ok()
         .filter(|_| !token.is_empty());
-    let mut header = header.ok_or_else(|| IssuerError::NoToken(file.to_owned()))?;
+    let mut header = header.ok_or_else(|| IssuerError::InvalidTokenFile(file.to_owned()))?;
     header.set_sensitive(true);
     Ok(header)
 }

@@ -11,7 +11,7 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// Maximum token length, the same as in AWS.
+/// Maximum token length. Matches the AWS limit.
 pub const TOKEN_BYTES_MAX: usize = 20_000;
 /// Maximum number of keys per provider.
 const KEYS_MAX: usize = 100;
@@ -145,7 +145,7 @@ impl VerificationKey {
         if jwk.purpose.is_some_and(|purpose| purpose != "sig") {
             return None;
         }
-        let decode =
+        let decode_base64 =
             |text: Option<String>| URL_SAFE_NO_PAD.decode(text?.trim_end_matches('=')).ok();
         let build_ec_key = |x: Vec<u8>, y: Vec<u8>, coordinate_len| {
             (x.len() == coordinate_len && y.len() == coordinate_len)
@@ -155,26 +155,26 @@ impl VerificationKey {
             match (jwk.kty.as_str(), jwk.crv.as_deref()) {
                 // Some providers prepend a zero sign byte to the RSA parameters.
                 ("RSA", _) => {
-                    let (n, e) = (
-                        strip_leading_zeros(&decode(jwk.n)?),
-                        strip_leading_zeros(&decode(jwk.e)?),
+                    let (modulus, exponent) = (
+                        strip_leading_zeros(&decode_base64(jwk.n)?),
+                        strip_leading_zeros(&decode_base64(jwk.e)?),
                     );
                     (
                         AlgorithmFamily::Rsa.algorithms(),
-                        DecodingKey::from_rsa_raw_components(&n, &e),
+                        DecodingKey::from_rsa_raw_components(&modulus, &exponent),
                     )
                 }
                 ("EC", Some("P-256")) => (
                     &[Algorithm::ES256],
-                    build_ec_key(decode(jwk.x)?, decode(jwk.y)?, 32)?,
+                    build_ec_key(decode_base64(jwk.x)?, decode_base64(jwk.y)?, 32)?,
                 ),
                 ("EC", Some("P-384")) => (
                     &[Algorithm::ES384],
-                    build_ec_key(decode(jwk.x)?, decode(jwk.y)?, 48)?,
+                    build_ec_key(decode_base64(jwk.x)?, decode_base64(jwk.y)?, 48)?,
                 ),
                 ("OKP", Some("Ed25519")) => (
                     &[Algorithm::EdDSA],
-                    DecodingKey::from_ed_der(&decode(jwk.x)?),
+                    DecodingKey::from_ed_der(&decode_base64(jwk.x)?),
                 ),
                 _ => return None,
             };

@@ -14,7 +14,7 @@ pub use jwt::Claims;
 
 use fetch::Resource;
 use jwt::{UnverifiedToken, VerificationKey};
-use parking_lot::Mutex as Lock;
+use parking_lot::Mutex as SyncMutex;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -113,9 +113,9 @@ pub async fn verify_token(
     }
     let no_key_error =
         || invalid_token_error("Couldn't retrieve verification key from your identity provider");
-    let verification = token.verify(&keys).ok_or_else(no_key_error)?;
+    let verification_result = token.verify(&keys).ok_or_else(no_key_error)?;
     let bad_signature_message = "The token's signature does not match the identity provider's key";
-    let claims = verification.map_err(|_| invalid_token_error(bad_signature_message))?;
+    let claims = verification_result.map_err(|_| invalid_token_error(bad_signature_message))?;
     check_validity_period(claims, now_s)?;
     if !audiences(claims)
         .iter()
@@ -208,15 +208,15 @@ impl KeyCacheState {
 impl KeyCache {
     /// Returns the process-wide cache for a provider.
     fn for_provider(url: &str) -> Arc<Self> {
-        static CACHES: LazyLock<Lock<HashMap<String, Arc<KeyCache>>>> =
-            LazyLock::new(Lock::default);
+        static CACHES: LazyLock<SyncMutex<HashMap<String, Arc<KeyCache>>>> =
+            LazyLock::new(SyncMutex::default);
         let mut caches = CACHES.lock();
         if let Some(cache) = caches.get(url) {
             return cache.clone();
         }
         if caches.len() >= PROVIDERS_MAX {
-            // The cache holds as many providers as IAM allows, so a full cache must include
-            // providers that have been deleted. Clear it; keys are fetched again on demand.
+            // The limit equals IAM's provider limit, so a full cache must include deleted
+            // providers. Clear the cache; keys are fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
@@ -235,10 +235,10 @@ impl KeyCache {
         issuer: Issuer<'_>,
     ) -> Result<Arc<Vec<VerificationKey>>, TokenError> {
         let mut state = self.state.lock().await;
-        let was_recently_fetched = state
+        let was_recently_attempted = state
             .last_fetch_attempt_at
             .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_FETCH_INTERVAL.scaled());
-        if was_recently_fetched || !force_refresh && state.unexpired_keys().is_ok() {
+        if was_recently_attempted || !force_refresh && state.unexpired_keys().is_ok() {
             return state.unexpired_keys();
         }
         state.last_fetch_attempt_at = Some(Instant::now());

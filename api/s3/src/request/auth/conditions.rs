@@ -49,8 +49,8 @@ enum SignatureType {
 }
 
 impl HttpConditionSource {
-    /// Captures a request. `is_rdma_control` marks an RDMA control request, whose headers do not
-    /// describe the object that it transfers.
+    /// Captures a request. `is_rdma_control` is set for an RDMA control request. The headers of
+    /// such a request do not describe the transferred object.
     pub fn new(
         parts: &Parts,
         signature: &SignatureKind,
@@ -92,7 +92,7 @@ impl HttpConditionSource {
 
     /// Whether a header may become a condition key. The header must either describe the client, or
     /// be one that the operation acts on.
-    fn header_applies(&self, name: &str, query: &Query) -> bool {
+    fn is_condition_header(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,
             // A form uses fields instead of headers.
@@ -112,7 +112,7 @@ fn signature_age_condition(signed_at: &str) -> Option<ConditionValue> {
     ))
 }
 
-/// Returns the condition keys for a form's signature, which is in the body. `date` is the
+/// Returns the condition keys that describe a form upload's signature. `date` is the
 /// `x-amz-date` field. SigV2 does not sign that field, so it is ignored for SigV2.
 pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
     let version_condition = (
@@ -158,17 +158,21 @@ impl ConditionSource for HttpConditionSource {
                 .for_each(|value| context.add(key, value));
         }
         let mut headers = self.headers.clone();
-        let mut sha256 = None;
+        let mut query_sha256 = None;
         if self.signature == SignatureType::PresignedV4 {
             // Ignore errors: a request whose parameters cannot be merged is rejected elsewhere.
             let _ = merge_amz_parameters(&mut headers, &query);
-            sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
+            query_sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
         }
         let get_header = |name: &str| {
-            let sha256_from_query = || sha256.clone().filter(|_| name == "x-amz-content-sha256");
+            let sha256_from_query = || {
+                query_sha256
+                    .clone()
+                    .filter(|_| name == "x-amz-content-sha256")
+            };
             joined_values(&headers, name)
                 .or_else(sha256_from_query)
-                .filter(|_| self.header_applies(name, &query))
+                .filter(|_| self.is_condition_header(name, &query))
         };
         for (name, value) in from_headers(get_header) {
             context.add(&name, value);
