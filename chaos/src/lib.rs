@@ -26,3 +26,4 @@ pub mod resources;
 pub mod run;
 pub mod schedule;
 pub mod split;
+mod violation;

@@ -4,7 +4,7 @@
 //! that the native protocol ([`crate::native`]) and the shard service ([`crate::shard_service`])
 //! carry for direct reads. `docs/PROTOCOL.md`, section "Direct reads", describes the message flow.
 
-use crate::shard_service::{ShardError, ShardRef};
+use crate::shard::{ShardError, ShardRef};
 use crate::{NodeId, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -27,6 +27,7 @@ pub mod rdma_token;
 pub mod record;
 mod remote;
 mod shape;
+mod shard;
 pub mod shard_service;
 pub mod shared_map;
 pub mod sigv4;

@@ -5,11 +5,11 @@
 //! gateway has started to deny the holder (I12). Each round uses a new key, so that a policy change
 //! with an unknown outcome cannot restore access later.
 
-use crate::checks::Violation;
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
 use crate::load::value::Value;
 use crate::load::workload::Journal;
+use crate::violation::Violation;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 use rand::rngs::StdRng;

@@ -13,31 +13,11 @@ pub mod register;
 pub mod replicas;
 pub mod versions;
 
+pub use crate::violation::Violation;
+
 use crate::load::history::{Outcome, Record};
 use register::Verdict;
-use serde::Serialize;
 use std::collections::BTreeMap;
-
-/// A violated invariant.
-#[derive(Clone, Debug, Serialize)]
-pub struct Violation {
-    /// Id of the invariant in `docs/TESTING.md`, such as `I2`.
-    pub invariant: &'static str,
-    pub text: String,
-    /// Time of the violation in µs, or 0 if no time applies.
-    pub at: u64,
-}
-
-impl Violation {
-    /// Creates a violation without a timestamp.
-    pub fn new(invariant: &'static str, text: String) -> Self {
-        Self {
-            invariant,
-            text,
-            at: 0,
-        }
-    }
-}
 
 /// Returns all violations in a history. If the linearizability search gives up on a key, that also
 /// counts as a violation.

@@ -5,8 +5,8 @@
 //! After each read, the buffer is filled with a marker and set aside for seconds, which outlasts
 //! most pauses of a node. The marker must be intact when the buffer's turn comes again.
 
-use crate::checks::Violation;
 use crate::cluster::KEYS;
+use crate::violation::Violation;
 use anyhow::{Result, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -7,9 +7,11 @@
 //! A gateway closes the connection on a message that it does not know. A client therefore first
 //! sends a HEAD of [`PROBE_RESOURCE`], which an older gateway rejects with `InvalidBucketName`.
 
-use super::{Content, FRAME_BODY_BYTES_MAX, Precondition, Range, Refusal, Response};
-use crate::Headers;
-use serde::{Deserialize, Serialize};
+pub use super::request::{ReadItem, WriteItem};
+pub use super::response::ItemResult;
+
+use super::FRAME_BODY_BYTES_MAX;
+use serde::Serialize;
 
 /// Maximum number of items in a batch.
 pub const BATCH_ITEMS_MAX: usize = 1024;
@@ -23,33 +25,6 @@ pub const PUT_MANY_BYTES_MAX: usize = 1 << 20;
 pub const PROBE_RESOURCE: &str = "?batches";
 /// The error code of an item that does not fit in the rest of the client's buffer.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
-
-/// An item of a `GetMany` request.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ReadItem {
-    pub key: String,
-    pub range: Range,
-}
-
-/// An item of a `PutMany` request.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WriteItem {
-    pub key: String,
-    pub headers: Headers,
-    pub precondition: Precondition,
-    /// The transfer mode is `Inline`: the client writes all bodies, concatenated, into one grant.
-    pub content: Content,
-}
-
-/// The result of one item.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ItemResult {
-    /// Position of a read's data in the client's memory. With [`BUFFER_TOO_SMALL`], the number of
-    /// bytes that the item needs instead. Otherwise 0.
-    pub offset_or_size: u64,
-    /// What a single GET or PUT would have returned.
-    pub result: Result<Response, Refusal>,
-}
 
 /// Returns the message of a [`BUFFER_TOO_SMALL`] error.
 pub fn buffer_too_small_message(needed_bytes: u64) -> String {
@@ -86,7 +61,7 @@ pub fn split_into_messages<T: Serialize>(items: impl IntoIterator<Item = T>) -> 
 mod tests {
     use super::*;
     use crate::limits::KEY_BYTES_MAX;
-    use crate::native::ToGateway;
+    use crate::native::{Range, ToGateway};
     use crate::{BucketName, Wire as _};
 
     #[test]

@@ -1,7 +1,6 @@
 //! Messages from a client to a gateway.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
-use super::batch::{ReadItem, WriteItem};
 use crate::direct::ChunkGrant;
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
@@ -59,6 +58,23 @@ pub enum ToGateway {
     /// The response to [`super::ToClient::Assign`]: one grant for each chunk, or none at all to
     /// cancel the read.
     Grants { id: u32, grants: Vec<ChunkGrant> },
+}
+
+/// An item of a `GetMany` request.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReadItem {
+    pub key: String,
+    pub range: Range,
+}
+
+/// An item of a `PutMany` request.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WriteItem {
+    pub key: String,
+    pub headers: Headers,
+    pub precondition: Precondition,
+    /// The transfer mode is `Inline`: the client writes all bodies, concatenated, into one grant.
+    pub content: Content,
 }
 
 /// A customer-provided AES-256 key (SSE-C), which the cluster never stores. Hidden from `Debug`,

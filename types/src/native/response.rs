@@ -1,7 +1,6 @@
 //! Messages from a gateway to a client.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
-use super::batch::ItemResult;
 use crate::direct::{Chunk, Offer};
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, NodeId, Remote, Wire};
 use serde::{Deserialize, Serialize};
@@ -76,6 +75,16 @@ pub enum ToClient {
 
 impl Wire for ToClient {
     const NAME: &'static str = "message to a client";
+}
+
+/// The result of one item.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ItemResult {
+    /// Position of a read's data in the client's memory. With `BUFFER_TOO_SMALL`, the number of
+    /// bytes that the item needs instead. Otherwise 0.
+    pub offset_or_size: u64,
+    /// What a single GET or PUT would have returned.
+    pub result: Result<Response, Refusal>,
 }
 
 /// Decodes a message from a gateway.

@@ -5,9 +5,18 @@
 //! the group's cluster time. Cluster time is unset if no bucket needs it, and timestamps are then
 //! left unchanged.
 
+use crate::state::keys::{self, tag};
+use crate::state::rows;
+use crate::table::{Space, Table, TableError};
 use std::borrow::Cow;
 use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
+
+/// Returns the cluster time in milliseconds since the Unix epoch, or 0 if it was never set. Cluster
+/// time is the time that a majority of machines agree on.
+pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
+    Ok(rows::get(table, Space::State, &keys::state(tag::TIME))?.unwrap_or(0))
+}
 
 /// Raises the command's timestamp to `cluster_time_ms` if the timestamp is earlier than that.
 pub(in crate::state) fn clamp_timestamps(

@@ -2,7 +2,7 @@
 //! (progress reports from gateways). Neither ever moves the group's state backwards.
 
 use super::release::{advance_release_floor, queue_release};
-use super::{IndexTxn, lease_row, malformed, reject, slots, split, usage, versions};
+use super::{IndexTxn, dates, lease_row, malformed, reject, slots, split, usage};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, BucketFence, LeaseRow, ReleaseItem};
 use crate::table::{ScanControl, Space, TableError};
@@ -112,7 +112,7 @@ pub(super) fn apply(
             });
         }
         Fence::Time(now_ms) => {
-            let current_ms = versions::cluster_time(txn.table)?;
+            let current_ms = dates::cluster_time(txn.table)?;
             rows::put(
                 txn.table,
                 Space::State,

@@ -42,6 +42,8 @@ mod query;
 mod release;
 mod repack;
 mod replication;
+mod replication_hooks;
+mod replication_queue;
 mod restored;
 mod restripe;
 mod secondary_index;
@@ -215,7 +217,7 @@ pub fn apply_index(
                 head,
                 log_index,
             };
-            let command = dates::clamp_timestamps(command, versions::cluster_time(txn.table)?);
+            let command = dates::clamp_timestamps(command, dates::cluster_time(txn.table)?);
             let reply = apply_client_command(&mut txn, envelope.id, &lease, &command)?;
             if !matches!(
                 reply,

@@ -2,7 +2,7 @@
 //! bytes.
 
 use super::{
-    events, import, lifecycle, list, list_versions, outcome, overrides, release, repack,
+    dates, events, import, lifecycle, list, list_versions, outcome, overrides, release, repack,
     replication, secondary_index, shapes, slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
@@ -189,7 +189,7 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
         IndexQuery::Versions(request) => {
             IndexResponse::Versions(list_versions::list(table, request)?)
         }
-        IndexQuery::Time => IndexResponse::Time(versions::cluster_time(table)?),
+        IndexQuery::Time => IndexResponse::Time(dates::cluster_time(table)?),
         IndexQuery::Events { target, limit } => {
             IndexResponse::Events(events::list_events(table, target, *limit)?)
         }

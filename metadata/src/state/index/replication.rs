@@ -4,89 +4,26 @@
 //! Invariant: a version has a pending or failed task exactly if its manifest has the status
 //! `PENDING` or `FAILED`. A version without a status has no rows here, and costs no lookup.
 
-mod queue;
+pub(super) use super::replication_queue::{list_backlogs, list_tasks};
 
-pub(super) use queue::{list_backlogs, list_tasks};
-
+use super::replication_hooks::{enqueue, is_tracked};
+use super::replication_queue::{self as queue, TaskId};
 use super::versions::{self, FoundVersion};
 use super::{IndexTxn, check_bucket_and_key, list_versions, malformed, reject};
 use crate::state::keys;
-use crate::state::rows::VersionRow;
 use crate::table::TableError;
-use queue::TaskId;
 use tenfour_metadata_client::api::index::replication::{
-    Attempt, QueueChange, ReplicationStatus, Scan, Task, TaskChange, TaskState,
+    Attempt, QueueChange, ReplicationStatus, Scan, TaskChange, TaskState,
 };
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexRejection, IndexReply, VersionListEntry, VersionsRequest,
 };
-use tenfour_types::{BucketId, ConfigVersion, Manifest, ObjectKey, VersionId, VersionRef};
+use tenfour_types::{BucketId, ConfigVersion, ObjectKey, VersionId, VersionRef};
 
 /// Number of versions that one command scans or discards.
 const BATCH_VERSIONS: usize = 512;
 /// Maximum length of a stored error message, in characters.
 const ERROR_CHARS_MAX: usize = 300;
-
-/// Queues a new version if the gateway has marked it as pending.
-pub(super) fn on_version_added(
-    txn: &mut IndexTxn<'_>,
-    (bucket, key): (BucketId, &ObjectKey),
-    row: &VersionRow,
-) -> Result<(), TableError> {
-    if ReplicationStatus::from_headers(&row.manifest.headers) != Some(ReplicationStatus::Pending) {
-        return Ok(());
-    }
-    let task = new_task(txn, key, row, time_of_change(txn, row)?);
-    queue::insert(txn.table, bucket, TaskState::Pending, &task)
-}
-
-/// Queues a replicated version again after its tags, retention or legal hold have changed. The
-/// caller stores `row`.
-pub(super) fn on_attributes_changed(
-    txn: &mut IndexTxn<'_>,
-    object: (BucketId, &ObjectKey),
-    row: &mut VersionRow,
-) -> Result<(), TableError> {
-    if !is_tracked(&row.manifest) {
-        return Ok(());
-    }
-    let now_ms = time_of_change(txn, row)?;
-    enqueue(txn, object, row, now_ms)
-}
-
-/// Returns the later of the version's modification time and the cluster time. The cluster time lags
-/// by up to half a minute, so a new version gets its modification time.
-fn time_of_change(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
-    Ok(versions::cluster_time(txn.table)?.max(row.manifest.modified_ms))
-}
-
-/// Removes the rows of a version that was deleted, or that belongs to another group after a split.
-pub(super) fn on_version_removed(
-    txn: &mut IndexTxn<'_>,
-    (bucket, key): (BucketId, &str),
-    version: VersionId,
-    manifest: &Manifest,
-) -> Result<(), TableError> {
-    if is_tracked(manifest) {
-        let task_id = TaskId::new(bucket, key, version);
-        queue::take_any(txn.table, task_id)?;
-        queue::set_replica_id(txn.table, task_id, None)?;
-    }
-    Ok(())
-}
-
-/// Whether the destination lacks the version, or its latest change.
-pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
-    matches!(
-        ReplicationStatus::from_headers(&manifest.headers),
-        Some(ReplicationStatus::Pending | ReplicationStatus::Failed)
-    )
-}
-
-fn is_tracked(manifest: &Manifest) -> bool {
-    ReplicationStatus::from_headers(&manifest.headers)
-        .is_some_and(|status| status != ReplicationStatus::Replica)
-}
 
 pub(super) fn apply(
     txn: &mut IndexTxn<'_>,
@@ -191,35 +128,6 @@ fn change_task(
     new_status.write_to(&mut row.manifest.headers);
     row.put(txn.table, row.row_key(object, is_current))?;
     Ok(Ok(IndexDone::Done))
-}
-
-/// Makes a version pending under a new revision. An existing task keeps its age and its attempt.
-/// The caller stores `row`.
-fn enqueue(
-    txn: &mut IndexTxn<'_>,
-    (bucket, key): (BucketId, &ObjectKey),
-    row: &mut VersionRow,
-    now_ms: u64,
-) -> Result<(), TableError> {
-    let mut task = new_task(txn, key, row, now_ms);
-    let task_id = TaskId::new(bucket, key.as_str(), row.attributes.id);
-    if let Some(old_task) = queue::take_any(txn.table, task_id)? {
-        (task.since_ms, task.attempt) = (old_task.since_ms, old_task.attempt);
-    }
-    ReplicationStatus::Pending.write_to(&mut row.manifest.headers);
-    queue::insert(txn.table, bucket, TaskState::Pending, &task)
-}
-
-fn new_task(txn: &IndexTxn<'_>, key: &ObjectKey, row: &VersionRow, since_ms: u64) -> Task {
-    Task {
-        key: key.clone(),
-        version: row.attributes.id,
-        size: row.manifest.size,
-        since_ms,
-        revision: txn.log_index,
-        attempt: None,
-        error: String::new(),
-    }
 }
 
 /// Queues the next batch of existing versions, including completed ones, which the destination may

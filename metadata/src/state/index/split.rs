@@ -14,7 +14,7 @@
 use super::release::queue_release;
 use super::slots::{self, KeySlotMap, LeavingKeys};
 use super::usage::leaving;
-use super::{IndexTxn, malformed, replication, stripes};
+use super::{IndexTxn, malformed, replication_hooks, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
@@ -265,7 +265,7 @@ fn trim_versions(
             attributes,
             manifest,
         } = VersionRow::decode(&value)?;
-        replication::on_version_removed(txn, (bucket, &key), attributes.id, &manifest)?;
+        replication_hooks::on_version_removed(txn, (bucket, &key), attributes.id, &manifest)?;
         if attributes.is_marker {
             continue;
         }

@@ -10,12 +10,13 @@
 //! holds for imported versions.
 
 use super::conditions::check_precondition;
+use super::dates::cluster_time;
 use super::events;
 use super::release::queue_release;
-use super::replication;
+use super::replication_hooks;
 use super::usage::{self, UsageRow};
 use super::{IndexTxn, check_bucket_and_key, reject};
-use crate::state::keys::{self, tag};
+use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
@@ -99,12 +100,6 @@ fn newest_noncurrent_id(
         Ok(ScanControl::Stop)
     })?;
     Ok(newest_id)
-}
-
-/// Returns the cluster time in milliseconds since the Unix epoch, or 0 if it was never set. Cluster
-/// time is the time that a majority of machines agree on.
-pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::TIME))?.unwrap_or(0))
 }
 
 /// The existing versions that a new version affects.
@@ -275,7 +270,7 @@ pub(super) fn insert(
     row: &VersionRow,
     is_current: bool,
 ) -> Result<(), TableError> {
-    replication::on_version_added(txn, object, row)?;
+    replication_hooks::on_version_added(txn, object, row)?;
     let row_key = row.row_key(object, is_current);
     usage::record_change(
         txn.table,
@@ -444,7 +439,7 @@ pub(super) fn change_attributes(
     }
     // ACLs name users of this cluster, and are not replicated.
     if !matches!(change, AttributeChange::Grants(_)) {
-        replication::on_attributes_changed(txn, object, &mut row)?;
+        replication_hooks::on_attributes_changed(txn, object, &mut row)?;
     }
     let id = row.attributes.id;
     row.put(txn.table, row.row_key(object, is_current))?;
@@ -484,8 +479,9 @@ fn check_delete_conditions(
     };
     // Only lifecycle rules set these two conditions. As in S3, they wait for replication.
     let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
-        && found_version
-            .is_some_and(|found_version| replication::is_outstanding(&found_version.row.manifest));
+        && found_version.is_some_and(|found_version| {
+            replication_hooks::is_outstanding(&found_version.row.manifest)
+        });
     let conditions_hold = !awaits_replication
         && field_matches(conditions.size, |manifest| manifest.size)
         && conditions.tags.as_ref().is_none_or(tags_match)
@@ -607,7 +603,7 @@ fn remove_version_row(
         remove_noncurrent(txn, object, row.attributes.id);
     }
     let path = (object.0, object.1.as_str());
-    replication::on_version_removed(txn, path, row.attributes.id, &row.manifest)?;
+    replication_hooks::on_version_removed(txn, path, row.attributes.id, &row.manifest)?;
     queue_version_release(txn, command_id, object, row)
 }
 

@@ -245,7 +245,7 @@ pub(super) fn first_tasks(
     Ok(tasks.into_iter().map(|(_, task)| task).collect())
 }
 
-pub(in crate::state::index) fn list_backlogs(
+pub(super) fn list_backlogs(
     table: &dyn Table,
     after: Option<BucketId>,
 ) -> Result<Vec<BacklogView>, TableError> {
@@ -280,7 +280,7 @@ fn read_u64_at(row_key: &[u8], offset: usize) -> Result<u64, TableError> {
         .ok_or_else(|| TableError::Corrupt("a replication row has a malformed key".into()))
 }
 
-pub(in crate::state::index) fn list_tasks(
+pub(super) fn list_tasks(
     table: &dyn Table,
     bucket: BucketId,
     state: TaskState,

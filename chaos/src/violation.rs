@@ -1,0 +1,24 @@
+//! The finding that both checkers and workloads report.
+
+use serde::Serialize;
+
+/// A violated invariant.
+#[derive(Clone, Debug, Serialize)]
+pub struct Violation {
+    /// Id of the invariant in `docs/TESTING.md`, such as `I2`.
+    pub invariant: &'static str,
+    pub text: String,
+    /// Time of the violation in µs, or 0 if no time applies.
+    pub at: u64,
+}
+
+impl Violation {
+    /// Creates a violation without a timestamp.
+    pub fn new(invariant: &'static str, text: String) -> Self {
+        Self {
+            invariant,
+            text,
+            at: 0,
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Updates the replication queue when a version is added, changed or removed. The queue's invariant
+//! and its commands are in [`super::replication`].
+
+use super::IndexTxn;
+use super::dates::cluster_time;
+use super::replication_queue::{self as queue, TaskId};
+use crate::state::rows::VersionRow;
+use crate::table::TableError;
+use tenfour_metadata_client::api::index::replication::{ReplicationStatus, Task, TaskState};
+use tenfour_types::{BucketId, Manifest, ObjectKey, VersionId};
+
+/// Queues a new version if the gateway has marked it as pending.
+pub(super) fn on_version_added(
+    txn: &mut IndexTxn<'_>,
+    (bucket, key): (BucketId, &ObjectKey),
+    row: &VersionRow,
+) -> Result<(), TableError> {
+    if ReplicationStatus::from_headers(&row.manifest.headers) != Some(ReplicationStatus::Pending) {
+        return Ok(());
+    }
+    let task = new_task(txn, key, row, time_of_change(txn, row)?);
+    queue::insert(txn.table, bucket, TaskState::Pending, &task)
+}
+
+/// Queues a replicated version again after its tags, retention or legal hold have changed. The
+/// caller stores `row`.
+pub(super) fn on_attributes_changed(
+    txn: &mut IndexTxn<'_>,
+    object: (BucketId, &ObjectKey),
+    row: &mut VersionRow,
+) -> Result<(), TableError> {
+    if !is_tracked(&row.manifest) {
+        return Ok(());
+    }
+    let now_ms = time_of_change(txn, row)?;
+    enqueue(txn, object, row, now_ms)
+}
+
+/// Returns the later of the version's modification time and the cluster time. The cluster time lags
+/// by up to half a minute, so a new version gets its modification time.
+fn time_of_change(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
+    Ok(cluster_time(txn.table)?.max(row.manifest.modified_ms))
+}
+
+/// Removes the rows of a version that was deleted, or that belongs to another group after a split.
+pub(super) fn on_version_removed(
+    txn: &mut IndexTxn<'_>,
+    (bucket, key): (BucketId, &str),
+    version: VersionId,
+    manifest: &Manifest,
+) -> Result<(), TableError> {
+    if is_tracked(manifest) {
+        let task_id = TaskId::new(bucket, key, version);
+        queue::take_any(txn.table, task_id)?;
+        queue::set_replica_id(txn.table, task_id, None)?;
+    }
+    Ok(())
+}
+
+/// Whether the destination lacks the version, or its latest change.
+pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
+    matches!(
+        ReplicationStatus::from_headers(&manifest.headers),
+        Some(ReplicationStatus::Pending | ReplicationStatus::Failed)
+    )
+}
+
+pub(super) fn is_tracked(manifest: &Manifest) -> bool {
+    ReplicationStatus::from_headers(&manifest.headers)
+        .is_some_and(|status| status != ReplicationStatus::Replica)
+}
+
+/// Makes a version pending under a new revision. An existing task keeps its age and its attempt.
+/// The caller stores `row`.
+pub(super) fn enqueue(
+    txn: &mut IndexTxn<'_>,
+    (bucket, key): (BucketId, &ObjectKey),
+    row: &mut VersionRow,
+    now_ms: u64,
+) -> Result<(), TableError> {
+    let mut task = new_task(txn, key, row, now_ms);
+    let task_id = TaskId::new(bucket, key.as_str(), row.attributes.id);
+    if let Some(old_task) = queue::take_any(txn.table, task_id)? {
+        (task.since_ms, task.attempt) = (old_task.since_ms, old_task.attempt);
+    }
+    ReplicationStatus::Pending.write_to(&mut row.manifest.headers);
+    queue::insert(txn.table, bucket, TaskState::Pending, &task)
+}
+
+fn new_task(txn: &IndexTxn<'_>, key: &ObjectKey, row: &VersionRow, since_ms: u64) -> Task {
+    Task {
+        key: key.clone(),
+        version: row.attributes.id,
+        size: row.manifest.size,
+        since_ms,
+        revision: txn.log_index,
+        attempt: None,
+        error: String::new(),
+    }
+}

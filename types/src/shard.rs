@@ -1,0 +1,52 @@
+//! The shard reference and error that the shard service and direct reads share.
+
+use crate::{Digest, DiskId, ShardIndex, StripeId};
+use serde::{Deserialize, Serialize};
+
+/// Identifies a shard on a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct ShardRef {
+    pub stripe: StripeId,
+    pub index: ShardIndex,
+    /// The disk that should hold the shard.
+    pub disk: DiskId,
+    /// Distinguishes different contents under the same stripe and index.
+    pub digest: Digest,
+}
+
+/// Why a shard could not be stored or fetched.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum ShardError {
+    /// The record or request violates the protocol.
+    #[error("malformed shard request")]
+    Malformed,
+    /// The received data does not match its header.
+    #[error("the received shard does not match its checksums")]
+    ChecksumMismatch,
+    /// The disk is not on this node.
+    #[error("the requested disk is not on this node")]
+    UnknownDisk,
+    /// The disk was taken out of service after an error (failed flush, lost directory), or is being
+    /// closed.
+    #[error("the disk is out of service")]
+    DiskOut,
+    /// No space on the disk.
+    #[error("the disk is full")]
+    DiskFull,
+    /// The disk has no shard with this stripe, index and digest.
+    #[error("shard not found")]
+    NotFound,
+    /// The shard exists, but failed verification when read from disk.
+    #[error("the shard is damaged on disk")]
+    Damaged,
+    /// The disk returned an error.
+    #[error("disk I/O error")]
+    Disk,
+    /// The node is overloaded; retry later or elsewhere.
+    #[error("the node is overloaded")]
+    Overloaded,
+    /// The shard's placement group slot has moved to another disk since the sender's map epoch, so
+    /// the sender must fetch a newer map. This is not a node failure, and nothing was stored.
+    #[error("the sender's cluster map is stale")]
+    StaleEpoch,
+}
