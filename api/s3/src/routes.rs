@@ -27,7 +27,7 @@ pub trait RouteProvider: Sync {
 pub trait ApiRoutes: Send + Sync {
     /// Whether the request is for these routes.
     fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool;
-    /// Handles a request that [`ApiRoutes::matches`].
+    /// Handles a request for which [`ApiRoutes::matches`] returned true.
     async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection>;
 }
 
@@ -35,7 +35,7 @@ pub trait ApiRoutes: Send + Sync {
 #[async_trait::async_trait]
 pub trait ConsoleRoutes: Send + Sync {
     /// Returns `None` to pass the request on to the APIs and S3. `is_tls` says whether the client
-    /// used TLS, possibly to a proxy.
+    /// connected over TLS, either directly or to a trusted proxy.
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
     /// Adds headers to responses from the APIs and S3, so that stored files cannot run scripts in
     /// the console's origin.

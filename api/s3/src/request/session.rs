@@ -23,7 +23,7 @@ const TOKEN_V4_PARAMETER: &str = "X-Amz-Security-Token";
 /// Verifies the request's session token, if any, and stores the session in the request's
 /// extensions.
 pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> {
-    // A malformed query is rejected later, by the next stage that parses it.
+    // A later stage rejects a malformed query.
     let Some(query) = Query::parse(parts.uri.query()) else {
         return Ok(());
     };
@@ -32,7 +32,7 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
         .get(&TOKEN_HEADER)
         .map(|value| value.to_str().unwrap_or_default().to_owned());
     // SigV2 signs the token parameter as if it were a header, and s3s looks for it among the
-    // headers.
+    // headers. It is therefore copied into a header below.
     let v2_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
     let candidate_tokens = [
         header_token,

@@ -1,5 +1,5 @@
 //! Checks how a request is signed. A request may have at most one signature, which must be of an
-//! allowed kind and cover every header that affects the request.
+//! allowed kind and must cover every header that affects the request.
 //!
 //! s3s verifies the signatures themselves. This module rejects the cases that s3s would let
 //! through.
@@ -25,12 +25,12 @@ const BASIC_DATE_FORMAT: &[BorrowedFormatItem<'_>] =
 /// The header in which SDKs send the request date.
 const AMZ_DATE_HEADER: &str = "x-amz-date";
 
-/// The header in which the Dell engine of NIXL (NVIDIA's transfer library) sends its RDMA
-/// descriptor. The header affects the request as an `x-amz-*` header would, so it must be signed.
+/// Carries the RDMA descriptor in requests from the Dell backend of NIXL (NVIDIA's transfer
+/// library). The header affects the request as an `x-amz-*` header would, so it must be signed.
 pub const RDMA_INFO_HEADER: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
-/// The region that clients sign for until they have discovered the real one.
+/// The region that clients use in signatures until they have discovered the gateway's region.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// Query parameters that identify presigned URLs.
@@ -77,7 +77,7 @@ pub enum SignatureKind {
     HeaderV2,
     /// A signed policy in a POST form.
     Form,
-    /// Unsigned: the request has only public permissions.
+    /// The request is unsigned, so it can access only public resources.
     Anonymous,
 }
 
@@ -232,9 +232,9 @@ fn check_sigv2(
 /// Whether the request is GetBucketLocation or ListBuckets, which clients use to discover the
 /// region.
 fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
-    let lists_buckets =
+    let is_list_buckets =
         || parts.uri.path() == "/" && !query.has_any(&["list-type", "delimiter", "marker"]);
-    parts.method == Method::GET && (query.has("location") || lists_buckets())
+    parts.method == Method::GET && (query.has("location") || is_list_buckets())
 }
 
 /// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
@@ -294,8 +294,8 @@ fn split_credential(credential: &str) -> Option<(&str, &str)> {
     (!access_key.is_empty() && scope.ends_with("/aws4_request")).then_some((access_key, scope))
 }
 
-/// Rejects repeated query parameters. SigV2 signs only one value per parameter, and later code
-/// might read an unsigned one.
+/// Rejects repeated query parameters. SigV2 signs only one value per parameter, and the operation
+/// might read a different, unsigned value.
 fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
         let message =
@@ -348,8 +348,8 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     }
 }
 
-/// Rewrites a SigV4 `Authorization` header with the only field order and punctuation that s3s
-/// parses. This is safe because the header itself is not signed.
+/// Rewrites a SigV4 `Authorization` header into the exact field order and punctuation that s3s
+/// requires. This is safe because the header itself is not signed.
 pub fn normalize_authorization(headers: &mut HeaderMap) {
     const FIELD_NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
     let text = headers
@@ -409,7 +409,7 @@ fn check_required_headers_signed(
     headers: &HeaderMap,
     signed_headers: &[String],
 ) -> Result<(), Rejection> {
-    // Use a set, because there may be thousands of headers and signed names.
+    // Use a set to avoid quadratic time: a request may list thousands of signed header names.
     let signed_headers: HashSet<&str> = signed_headers.iter().map(String::as_str).collect();
     let is_signed = |name: &str| signed_headers.contains(name);
     let unsigned_header = headers
@@ -737,11 +737,11 @@ mod tests {
                 .collect();
             parts("POST", uri, &headers)
         };
-        let form_result = admit(
+        let form_admission = admit(
             &mut post_request("Multipart/Form-Data; boundary=x", "/b", &[]),
             &rules(SigV2::On),
         );
-        assert_eq!(form_result.unwrap().signature, SignatureKind::Form);
+        assert_eq!(form_admission.unwrap().signature, SignatureKind::Form);
         for content_type in [
             "multipart/form-datax",
             "multipart/form-data+xml",

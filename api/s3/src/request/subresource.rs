@@ -64,9 +64,8 @@ pub fn reject_unknown_subresource(
     operation: &str,
     query: Option<&str>,
 ) -> Result<(), errors::Rejection> {
-    // For writes, the parameters that narrow a request to a part, an upload or a version. If one of
-    // them were misspelled and ignored, the request would affect the whole object. `None` for
-    // reads.
+    // `narrowing_parameters` restrict a write to one part, upload or version. If one of them were
+    // misspelled and ignored, the write would affect the whole object. Reads have `None`.
     let narrowing_parameters: Option<&[&str]> = match operation {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
         "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
@@ -76,9 +75,9 @@ pub fn reject_unknown_subresource(
         _ => return Ok(()),
     };
     let is_rejected = |(name, value): &(&str, &str)| match narrowing_parameters {
-        _ if is_rdma_descriptor(name) => true,
-        // Be lenient for reads: they are harmless, and applications add parameters such as
-        // `session=17` to URLs.
+        _ if is_rdma_parameter(name) => true,
+        // For reads, reject only subresource names without a value. A misrouted read is harmless,
+        // and applications add parameters such as `session=17` to URLs.
         None => value.is_empty() && SUBRESOURCES.contains(name),
         Some(_) if *name == "versionId" && operation == "DeleteObject" => false,
         Some(narrowing_parameters) => {
@@ -106,14 +105,14 @@ pub fn reject_unknown_subresource(
 
 /// Whether `name` is an `x-rdma-*` parameter. An RDMA descriptor sent this way would be silently
 /// ignored, because only `x-amz-*` query parameters are treated as headers.
-fn is_rdma_descriptor(name: &str) -> bool {
+fn is_rdma_parameter(name: &str) -> bool {
     name.get(..7)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))
 }
 
-/// Whether two names match, ignoring case and punctuation. With `allows_typos`, the names may
+/// Whether two names match, ignoring case and punctuation. With `allow_typos`, the names may
 /// differ by one edit, or by two if `known_name` has at least seven characters.
-fn resembles(name: &str, known_name: &str, allows_typos: bool) -> bool {
+fn resembles(name: &str, known_name: &str, allow_typos: bool) -> bool {
     if name.len().abs_diff(known_name.len()) > 4 {
         return false;
     }
@@ -124,7 +123,7 @@ fn resembles(name: &str, known_name: &str, allows_typos: bool) -> bool {
             .collect()
     };
     let (name, known_name) = (normalize_name(name), normalize_name(known_name));
-    let max_edits = if allows_typos {
+    let max_edits = if allow_typos {
         1 + usize::from(known_name.len() >= 7)
     } else {
         0

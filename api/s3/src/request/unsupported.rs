@@ -12,8 +12,8 @@ use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
 };
 
-/// An unsupported feature: the header or element name; the value, if any, that has no effect and is
-/// therefore accepted; and a description of the feature, for the error message.
+/// An unsupported feature, as (header or element name, no-op value, description). The no-op value,
+/// if any, is accepted. The description appears in the error message.
 type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD_FEATURE: &str = "An Object Lock event hold";
@@ -44,8 +44,8 @@ const UNSUPPORTED_ELEMENTS: [UnsupportedFeature; 3] = [
     ("EventHoldDuration", None, EVENT_HOLD_FEATURE),
 ];
 
-/// Prefixes of the headers that protect data (locks, encryption, preconditions), each with the
-/// headers that are implemented. Any other header with such a prefix is rejected.
+/// Prefixes of the headers that protect data (locks, encryption, preconditions), each paired with
+/// the implemented headers that have that prefix. Any other header with such a prefix is rejected.
 const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     (
         "x-amz-object-lock-",
@@ -121,7 +121,7 @@ pub fn check_element(name: &str, text: &str) -> Result<(), Rejection> {
     check_feature(&UNSUPPORTED_ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
 }
 
-/// Rejects a write that has an HTTP precondition which the gateway does not evaluate for writes.
+/// Rejects a write whose HTTP precondition the gateway would otherwise ignore.
 pub fn check_preconditions(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
     let unevaluated_headers = match *method {
         Method::PUT | Method::POST => [Some(IF_UNMODIFIED_SINCE), None],

@@ -1,6 +1,6 @@
 //! Early responses for slow copies. As S3 does, the gateway sends status 200, and then sends spaces
-//! until the result or error is known. Otherwise the client would time out, which would cancel the
-//! copy.
+//! until the result or error is known. Otherwise the client would time out and disconnect, which
+//! would cancel the copy.
 
 use super::xml::{EarlyResponse, XML_DECLARATION};
 use bytes::Bytes;
@@ -129,13 +129,13 @@ mod tests {
 
     #[tokio::test]
     async fn long_copy_responds_before_completion() {
-        let failure = || Err(to_s3_error(OpError::NoSuchKey));
+        let no_such_key_error = || Err(to_s3_error(OpError::NoSuchKey));
         let assert_copy_response = async |max_wait, outcome, status, expected: &str| {
             let copy_future = timeout(Duration::from_secs(60), run_copy(max_wait, outcome));
-            let (status_code, text) = copy_future
+            let (actual_status, text) = copy_future
                 .await
                 .expect("keep-alive bytes should arrive before the copy is done");
-            assert_eq!(status_code, status, "{text}");
+            assert_eq!(actual_status, status, "{text}");
             assert!(
                 text.starts_with("<?xml ") && text.contains(expected),
                 "{text}"
@@ -144,11 +144,16 @@ mod tests {
         };
         tokio::join!(
             assert_copy_response(Duration::ZERO, Ok(()), 200, "<CopyObjectResult"),
-            assert_copy_response(Duration::ZERO, failure(), 200, "<Code>NoSuchKey</Code>"),
+            assert_copy_response(
+                Duration::ZERO,
+                no_such_key_error(),
+                200,
+                "<Code>NoSuchKey</Code>"
+            ),
             assert_copy_response(EARLY_RESPONSE_DELAY, Ok(()), 200, "<CopyObjectResult"),
             assert_copy_response(
                 EARLY_RESPONSE_DELAY,
-                failure(),
+                no_such_key_error(),
                 404,
                 "<Code>NoSuchKey</Code>"
             ),

@@ -11,7 +11,7 @@ use quick_xml::escape::minimal_escape;
 use s3s::{Body, HttpResponse};
 
 const ERROR_END_TAG: &str = "</Error>";
-/// Messages for the errors that s3s returns without a message, which clients would show as
+/// Messages for the errors that s3s returns without a message, because clients would otherwise show
 /// "Unknown".
 const DEFAULT_MESSAGES: [(&str, &str); 2] = [
     (
@@ -51,11 +51,11 @@ impl<'a> RequestSummary<'a> {
     fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
         // In a copy, the missing resource may be the source, which the path does not name. Omit the
-        // bucket and key then.
-        let is_ambiguous =
+        // bucket and key in that case.
+        let may_concern_copy_source =
             self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
         let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.domain)
-            .filter(|_| !is_ambiguous)
+            .filter(|_| !may_concern_copy_source)
             .unzip();
         let query = Query::parse(self.uri.query()).unwrap_or_default();
         vec![
@@ -80,13 +80,13 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'
         return;
     }
     let body = response.body().bytes().unwrap_or_default();
-    let Some(body_prefix) = std::str::from_utf8(&body)
+    let Some(body_without_end_tag) = std::str::from_utf8(&body)
         .ok()
         .and_then(|text| text.strip_suffix(ERROR_END_TAG))
     else {
         return;
     };
-    let code = body_prefix
+    let code = body_without_end_tag
         .split_once("<Code>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .map_or("", |(code, _)| code);
@@ -98,9 +98,10 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'
     };
     let default_message = DEFAULT_MESSAGES
         .iter()
-        .find(|(error_code, _)| *error_code == code && !body_prefix.contains("<Message>"));
+        .find(|(error_code, _)| *error_code == code && !body_without_end_tag.contains("<Message>"));
     // Clients use `Region` to sign the request again for the right region. AWS's CRT client starts
-    // every read with a range request, and learns from `ActualObjectSize` that an object is empty.
+    // every read with a range request, which fails for an empty object. That client then reads
+    // `ActualObjectSize`.
     let object_size =
         header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [
@@ -111,7 +112,7 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'
     let extra_fields = extra_fields
         .into_iter()
         .map(|(name, value)| (name, value.map(str::to_owned)));
-    let mut xml = body_prefix.to_owned();
+    let mut xml = body_without_end_tag.to_owned();
     for (name, value) in extra_fields.chain(request.fields(code)) {
         if let Some(value) = value.as_deref().and_then(if_valid_in_xml) {
             xml.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));

@@ -47,7 +47,7 @@ pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
     HeaderValue::from_str(&text).ok()
 }
 
-/// Marks the response to a ranged HEAD for status 206, which s3s has no way to set.
+/// Requests status 206 for the response to a ranged HEAD. s3s has no way to set that status.
 #[derive(Clone, Copy)]
 pub struct PartialContent;
 
@@ -59,7 +59,7 @@ pub struct ObjectResponse<'a> {
     pub version_id: Option<VersionId>,
     /// The number of parts, if requested.
     pub part_count: Option<u32>,
-    /// The range, unless the whole object is returned.
+    /// The returned byte range, as (start, exclusive end). `None` for the whole object.
     pub range: Option<(u64, u64)>,
     /// Whether the client requested checksums.
     pub include_checksums: bool,

@@ -1,4 +1,5 @@
-//! Response post-processing: headers, and the bodies that s3s writes differently from S3.
+//! Response post-processing: adds headers, and corrects the bodies that s3s writes differently from
+//! S3.
 
 pub(crate) mod early;
 mod explain;

@@ -18,6 +18,7 @@ pub struct PostedObject {
     /// The ETag, including its quotes.
     pub etag: String,
     pub success_action_redirect: Option<String>,
+    /// The form's `success_action_status` field.
     pub status: Option<String>,
 }
 
@@ -35,13 +36,13 @@ impl PostedObject {
             return None;
         }
         let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
-        let pairs = [
+        let query_pairs = [
             ("bucket", &self.bucket),
             ("key", &self.key),
             ("etag", &self.etag),
         ];
         let query = form_urlencoded::Serializer::new(String::new())
-            .extend_pairs(pairs)
+            .extend_pairs(query_pairs)
             .finish();
         let separator = if url.contains('?') { '&' } else { '?' };
         HeaderValue::from_bytes(format!("{url}{separator}{query}{fragment}").as_bytes()).ok()

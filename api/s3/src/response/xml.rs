@@ -1,6 +1,6 @@
 //! Post-processes response XML so that clients parse it correctly.
 //!
-//! s3s escapes only markup. It does not escape characters that XML 1.0 excludes, or those that
+//! s3s escapes only markup. It escapes neither the characters that XML 1.0 excludes nor those that
 //! parsers alter (a carriage return becomes a line feed). Like S3, this module writes such
 //! characters as character references. XML 1.1 and lenient parsers accept the references; strict
 //! parsers reject the document rather than read a different key. With `encoding-type=url`, such
@@ -64,8 +64,8 @@ pub fn escape_references(xml: Bytes) -> Bytes {
     escaped_text.into()
 }
 
-/// Post-processes an XML response from s3s. Object data may be XML too, but it is streamed and left
-/// unchanged.
+/// Post-processes an XML response from s3s. An object's data is never changed, even if it is XML,
+/// because its body is streamed.
 pub fn postprocess_xml(response: &mut HttpResponse) {
     if response
         .headers()
@@ -87,8 +87,8 @@ pub fn postprocess_xml(response: &mut HttpResponse) {
     if response.extensions().get::<UnquotedETag>().is_some() {
         output = unquote_etag(output);
     }
-    if let Some(VersionOrder(marker_flags)) = response.extensions().get() {
-        output = interleave_versions(output, marker_flags);
+    if let Some(VersionOrder(is_marker_by_entry)) = response.extensions().get() {
+        output = interleave_versions(output, is_marker_by_entry);
     }
     if let Some(InsertedElement { before_tag, xml }) = response.extensions().get() {
         output = String::from_utf8_lossy(&output)
@@ -129,7 +129,7 @@ fn unquote_etag(xml: Bytes) -> Bytes {
 #[derive(Clone)]
 pub struct VersionOrder(pub Arc<[bool]>);
 
-fn interleave_versions(xml: Bytes, marker_flags: &[bool]) -> Bytes {
+fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else {
         return xml;
     };
@@ -137,15 +137,15 @@ fn interleave_versions(xml: Bytes, marker_flags: &[bool]) -> Bytes {
         element_ranges(text, "Version"),
         element_ranges(text, "DeleteMarker"),
     );
-    let mut spans: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
-    spans.sort_unstable_by_key(|span| span.start);
-    let Some(first_offset) = spans.first().map(|span| span.start) else {
+    let mut element_spans: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
+    element_spans.sort_unstable_by_key(|span| span.start);
+    let Some(first_offset) = element_spans.first().map(|span| span.start) else {
         return xml;
     };
     let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
     let mut output = String::with_capacity(text.len());
     output.push_str(text.get(..first_offset).unwrap_or_default());
-    for is_marker in marker_flags {
+    for is_marker in is_marker_by_entry {
         let next_span = if *is_marker {
             markers.next()
         } else {
@@ -159,7 +159,7 @@ fn interleave_versions(xml: Bytes, marker_flags: &[bool]) -> Bytes {
     }
     // Append the text that was between and after the version and marker elements.
     let mut cursor = first_offset;
-    for span in spans {
+    for span in element_spans {
         output.push_str(text.get(cursor..span.start).unwrap_or_default());
         cursor = span.end;
     }
@@ -187,8 +187,8 @@ pub const XML_DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>"
 #[derive(Clone, Copy)]
 pub struct EarlyResponse;
 
-/// Removes the second XML declaration that s3s writes for an error in an early response, which
-/// would make the document malformed.
+/// Removes a duplicate XML declaration from an early response. s3s writes a second declaration
+/// before an error, which would make the document malformed.
 pub fn remove_second_declaration(response: &mut HttpResponse) {
     if response
         .extensions_mut()
@@ -197,9 +197,9 @@ pub fn remove_second_declaration(response: &mut HttpResponse) {
     {
         return;
     }
-    let mut has_started = false;
+    let mut has_seen_frame = false;
     let body = std::mem::replace(response.body_mut(), Body::empty()).map_frame(move |frame| {
-        let is_first_frame = !std::mem::replace(&mut has_started, true);
+        let is_first_frame = !std::mem::replace(&mut has_seen_frame, true);
         frame.map_data(|data: Bytes| match data.strip_prefix(XML_DECLARATION) {
             Some(rest) if !is_first_frame => data.slice_ref(rest),
             _ => data,

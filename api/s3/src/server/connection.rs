@@ -40,14 +40,14 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers. This is enough for an object with the largest possible number
-/// of stored headers, all with three-letter names. hyper reserves space for this many headers on
+/// Maximum number of request headers. This is enough for an object whose metadata allowance is used
+/// up entirely by headers with three-letter names. hyper reserves space for this many headers on
 /// every parse.
 const HEADERS_MAX: usize = 512;
 /// Once a new connection has waited this long for a permit, the server signals a shortage. During a
 /// shortage, clients that have stopped reading their responses are disconnected.
 const SHORTAGE_THRESHOLD: Duration = Duration::from_secs(2);
-/// Used instead of `SHORTAGE_THRESHOLD` for the first connection after a shortage, because new
+/// Used instead of `SHORTAGE_THRESHOLD` if the previous connection caused a shortage, because new
 /// connections often come in bursts.
 const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 
@@ -78,7 +78,7 @@ impl ConnectionSet {
     }
 
     /// Closes idle connections, and waits for requests in progress to finish.
-    async fn finish(&mut self) {
+    async fn drain(&mut self) {
         self.stop_sender.send_replace(true);
         while self.connections.join_next().await.is_some() {}
     }
@@ -135,26 +135,26 @@ impl Server {
         self.run_boxed(Box::pin(shutdown))
     }
 
-    /// Boxed and not generic, so that the server's code is compiled once in this crate instead of
-    /// in each caller.
+    /// This function is not generic, so that the server's code is compiled once in this crate
+    /// instead of in each caller.
     #[inline(never)]
     fn run_boxed(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(self.run_until(shutdown))
     }
 
     async fn run_until(self, shutdown: BoxFuture<'static, ()>) {
-        let (stopped_tx, stopped_rx) = oneshot::channel::<()>();
+        let (server_stopped_tx, server_stopped_rx) = oneshot::channel::<()>();
         let handler = self.handler.clone();
         let log_delivery = handler.deliver_bucket_logs(self.config.bucket_log_interval, async {
-            drop(stopped_rx.await);
+            drop(server_stopped_rx.await);
         });
-        tokio::join!(log_delivery, self.serve(shutdown, stopped_tx));
+        tokio::join!(log_delivery, self.serve(shutdown, server_stopped_tx));
     }
 
     async fn serve(
         self,
         shutdown: impl Future<Output = ()> + Send,
-        _stopped_tx: oneshot::Sender<()>,
+        _server_stopped_tx: oneshot::Sender<()>,
     ) {
         let limiter = ConnectionLimiter::new(self.config.max_connections);
         let (mut regular_connections, mut draining_connections) =
@@ -163,18 +163,16 @@ impl Server {
             .await;
         let shutdown_timeout = self.config.shutdown_timeout.scaled();
         let deadline = Instant::now() + shutdown_timeout;
-        let finish_future = timeout_at(
-            deadline - shutdown_timeout / 4,
-            regular_connections.finish(),
-        );
+        let drain_regular =
+            timeout_at(deadline - shutdown_timeout / 4, regular_connections.drain());
         self.accept(&limiter, &mut draining_connections, async {
-            drop(finish_future.await);
+            drop(drain_regular.await);
         })
         .await;
         drop(self.socket);
-        let finish_all =
-            async { tokio::join!(regular_connections.finish(), draining_connections.finish()) };
-        if timeout_at(deadline, finish_all).await.is_err() {
+        let drain_all =
+            async { tokio::join!(regular_connections.drain(), draining_connections.drain()) };
+        if timeout_at(deadline, drain_all).await.is_err() {
             warn!("shutdown timed out; aborting the requests still in progress");
         }
     }
@@ -194,7 +192,7 @@ impl Server {
         } = self;
         let mut shortage_threshold = SHORTAGE_THRESHOLD.scaled();
         let mut stop_signal = pin!(stop_signal);
-        let mut reload_certificates = pin!(async {
+        let mut certificate_watcher = pin!(async {
             match tls {
                 Some(tls) => tls.watch_files().await,
                 None => std::future::pending().await,
@@ -219,24 +217,24 @@ impl Server {
             };
             tokio::select! {
                 () = &mut stop_signal => return,
-                () = &mut reload_certificates => unreachable!("the TLS file watcher never returns"),
+                () = &mut certificate_watcher => unreachable!("the TLS file watcher never returns"),
                 accept_result = accept_future => match accept_result {
                     Ok((stream, peer, permit)) => {
                         let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), connection_set.keep_alive);
-                        let (handler, mut stopped) = (handler.clone(), connection_set.stop_sender.subscribe());
+                        let (handler, mut stop_receiver) = (handler.clone(), connection_set.stop_sender.subscribe());
                         connection_set.connections.spawn(async move {
                             let handshake = tokio::select! {
                                 // Prefer serving a request that has already arrived over stopping.
                                 biased;
                                 handshake = maybe_tls(stream, tls) => handshake,
-                                _ = stopped.wait_for(|&stop| stop) => return,
+                                _ = stop_receiver.wait_for(|&stop| stop) => return,
                                 () = permit.evicted() => return,
                             };
                             match handshake {
                                 Ok(stream) => {
                                     let peer = Arc::new(Peer::new(peer, tls_session(&stream)));
                                     let socket = Socket::new(stream, shortage);
-                                    serve(socket, peer, permit, handler, keep_alive, stopped).await;
+                                    serve(socket, peer, permit, handler, keep_alive, stop_receiver).await;
                                 }
                                 Err(error) => debug!(%peer, %error, "failed to establish an S3 connection"),
                             }
@@ -261,7 +259,7 @@ async fn serve(
     keep_alive: bool,
     mut stop_receiver: watch::Receiver<bool>,
 ) {
-    let (service_permit, client_peer) = (permit.clone(), peer.clone());
+    let (service_permit, service_peer) = (permit.clone(), peer.clone());
     let peer_address = peer.address;
     let header_case_map = header_case::extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
@@ -270,7 +268,7 @@ async fn serve(
             service_permit.body_progress(),
             service_permit.start_request(),
         );
-        let peer = client_peer.clone();
+        let peer = service_peer.clone();
         Box::pin(async move {
             let (mut response, tracker) = handler.handle(request, &peer, progress).await?;
             *response.extensions_mut() = header_case_map.clone();
@@ -307,7 +305,7 @@ async fn serve(
             () = permit.evicted() => {}
         }
     }
-    // Release the permit before lingering, so that a waiting connection is not delayed.
+    // Release the permit before lingering any longer, so that a waiting connection is not delayed.
     drop(permit);
     linger_future.await;
 }
@@ -335,7 +333,7 @@ mod tests {
 
     #[tokio::test]
     async fn closing_connection_delivers_full_last_response() {
-        // More than the socket buffers hold.
+        // The body must be larger than the socket buffers.
         const BODY_BYTES: usize = 32 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap())

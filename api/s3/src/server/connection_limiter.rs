@@ -1,5 +1,6 @@
-//! Limits the number of connections. At the limit, a new connection evicts the longest-idle one or,
-//! if none is idle, one whose client has stalled while sending a request.
+//! Limits the number of connections. At the limit, a new connection evicts the connection that has
+//! been idle longest. If none is idle, it evicts a connection whose client has stalled while
+//! sending a request.
 
 use super::tracker::RequestTracker;
 use crate::body::idle::{IdleConnections, IdleKey, IdleSenders};
@@ -66,7 +67,8 @@ impl ConnectionLimiter {
         })
     }
 
-    /// For tests: idle and stalled connections can be evicted at once.
+    /// Creates a limiter for tests, which evicts idle and stalled connections without a grace
+    /// period.
     #[cfg(test)]
     pub fn without_grace(max_connections: usize) -> Arc<Self> {
         let mut limiter = Self::new(max_connections);
@@ -222,28 +224,28 @@ mod tests {
     #[tokio::test]
     async fn longest_idle_connection_is_evicted_and_busy_ones_are_not() {
         let limiter = limiter(3, Duration::ZERO);
-        let (first, second, third) = (
+        let (first_permit, second_permit, third_permit) = (
             limiter.acquire().await,
             limiter.acquire().await,
             limiter.acquire().await,
         );
-        let active_request = first.start_request();
-        drop(second.start_request());
+        let active_request = first_permit.start_request();
+        drop(second_permit.start_request());
         assert!(
-            !is_evicted(&second).await && !is_evicted(&third).await,
+            !is_evicted(&second_permit).await && !is_evicted(&third_permit).await,
             "nothing is evicted while no client is waiting"
         );
         assert!(poll!(pin!(limiter.acquire())).is_pending());
-        assert!(is_evicted(&third).await && !is_evicted(&second).await);
+        assert!(is_evicted(&third_permit).await && !is_evicted(&second_permit).await);
         // The evicted connection keeps its permit, as it would if it had just received a request.
         // The limiter therefore evicts the next idle connection.
         assert!(poll!(pin!(limiter.acquire())).is_pending());
-        assert!(is_evicted(&second).await);
+        assert!(is_evicted(&second_permit).await);
         assert!(poll!(pin!(limiter.acquire())).is_pending());
-        assert!(!is_evicted(&first).await);
-        drop(second);
+        assert!(!is_evicted(&first_permit).await);
+        drop(second_permit);
         assert!(poll!(pin!(limiter.acquire())).is_ready());
-        drop((active_request, first, third));
+        drop((active_request, first_permit, third_permit));
         assert!(limiter.idle_connections.lock().is_empty());
     }
 }

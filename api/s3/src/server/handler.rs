@@ -55,9 +55,8 @@ use tracing::{debug, warn};
 /// Memory budget for the XML bodies of all unsigned requests. A separate budget keeps anonymous
 /// clients from starving authenticated users.
 const ANONYMOUS_BODY_BUDGET_BYTES: u64 = 8 << 20;
-/// The connection limit divided by this value is the maximum number of POST forms that may be
-/// sending their fields at once. Beyond that number, the form sender that has been stalled longest
-/// is evicted.
+/// At most `max_connections / FORM_CONNECTIONS_DIVISOR` clients may be sending POST form fields at
+/// once. Beyond that number, the client that has been stalled longest is evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for the bodies of signed requests, except object data.
 const BODY_BUDGET_BYTES: u64 = 32 << 20;
@@ -118,7 +117,7 @@ impl Handler {
         let operations = Operations::new(backend.clone(), &rules, token_service.clone());
         let domain = rules.domain.as_ref();
         let key_usage = KeyUsageRecorder::new(backend.clone(), &config.region);
-        let normalized_service = service_builder(&key_usage, &operations, &limits, domain).build();
+        let inner_service = service_builder(&key_usage, &operations, &limits, domain).build();
         let misaddressed_builder = service_builder(&key_usage, &operations, &limits, None);
         let misaddressed_handler =
             MisaddressedRequestHandler::new(backend.clone(), domain, misaddressed_builder);
@@ -135,7 +134,7 @@ impl Handler {
         let mut verify_builder = service_builder(&key_usage, &operations, &limits, domain);
         verify_builder.set_route(VerifyOnlyRoute);
         let mut builder = service_builder(&key_usage, &operations, &limits, domain);
-        builder.set_route(NormalizingRoute(normalized_service));
+        builder.set_route(NormalizingRoute(inner_service));
         Ok(Self {
             service: builder.build(),
             control_service: control_builder.build(),
@@ -181,7 +180,7 @@ impl Handler {
     ) {
         let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
         let stop_signal = Notify::new();
-        let mut delivery = pin!(run_delivery_loop(
+        let mut log_delivery = pin!(run_delivery_loop(
             backend,
             logs,
             region,
@@ -189,11 +188,11 @@ impl Handler {
             &stop_signal
         ));
         tokio::select! {
-            () = &mut delivery => return,
+            () = &mut log_delivery => return,
             () = shutdown => stop_signal.notify_one(),
         }
         // A delivery in progress finishes before the final flush.
-        let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivery).await;
+        let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), log_delivery).await;
         if flush_result.is_err() || !logs.is_empty() {
             warn!(
                 "timed out storing bucket access logs at shutdown; the most recent requests are missing \
@@ -202,7 +201,7 @@ impl Handler {
         }
     }
 
-    /// Handles one request. `progress` tracks the receipt of its body.
+    /// Handles one request. `progress` tracks how much of the request body has arrived.
     pub async fn handle(
         &self,
         request: Request<Incoming>,
@@ -235,9 +234,9 @@ impl Handler {
         );
         let config_and_domain = (&*self.backend.config(), self.rules.domain.as_deref());
         if let Some(console) = &self.console
-            && let Some(page) = console.handle(&parts, client.is_tls).await
+            && let Some(console_response) = console.handle(&parts, client.is_tls).await
         {
-            return Ok((page, None));
+            return Ok((console_response, None));
         }
         let log_record =
             self.logs
@@ -251,15 +250,16 @@ impl Handler {
         );
         parts.extensions.insert(request_context);
         let method = parts.method.clone();
-        let summary = RequestSummary::new(&parts, &request_id, self.rules.domain.as_deref());
+        let request_summary =
+            RequestSummary::new(&parts, &request_id, self.rules.domain.as_deref());
         let is_bucket_read = matches!(method, Method::GET | Method::HEAD)
             && !host::addresses_object(&parts, &self.rules)
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
                 .is_some();
         let cors_request = self.cors.capture_request(&parts);
         // Close the connection if the client expected "100 Continue" for an empty body. No "100
-        // Continue" is sent in that case. botocore mistakes the final response for it, and would
-        // then misread the next response on the connection.
+        // Continue" is sent in that case. botocore mistakes the final response for the "100
+        // Continue", and would then misread the next response on the connection.
         let was_continue_skipped = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
@@ -287,7 +287,7 @@ impl Handler {
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        response::postprocess(&mut response, &summary);
+        response::postprocess(&mut response, &request_summary);
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let body = response.body().bytes().unwrap_or_default();
@@ -307,7 +307,8 @@ impl Handler {
             headers.insert(HOST_ID_HEADER, id.clone());
             headers.insert(REQUEST_ID_HEADER, id);
         }
-        // Send the region on 403 too: clients discover it with an unsigned HEAD.
+        // Send the region with a 403 too, because clients discover the region with an unsigned
+        // HEAD.
         if is_bucket_read
             && status != 404
             && let Ok(region) = HeaderValue::from_str(&self.rules.region)
@@ -422,8 +423,8 @@ impl Handler {
         }
     }
 
-    /// Receives and authenticates the fields of a POST form. The sender may be evicted until the
-    /// fields have arrived.
+    /// Receives and authenticates the fields of a POST form. Until the fields have arrived, the
+    /// client counts as unauthenticated and may be evicted.
     async fn receive_form(
         &self,
         mut parts: Parts,
@@ -522,16 +523,17 @@ impl Handler {
     fn next_request_id(&self) -> String {
         // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones
         // look unrelated.
-        let number = self
+        let id_number = self
             .request_counter
             .fetch_add(1, Ordering::Relaxed)
             .wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        format!("{number:016X}")
+        format!("{id_number:016X}")
     }
 }
 
-/// Whether the request is a health or readiness check. A check may use any host name. The exception
-/// is a signed request to a virtual-hosted bucket, where the same path addresses an object.
+/// Whether the request is a health or readiness check. Checks are accepted for any host name.
+/// However, a signed request to a virtual-hosted bucket is never a check, because its path
+/// addresses an object.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)

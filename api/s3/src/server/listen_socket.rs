@@ -1,5 +1,5 @@
 //! The S3 server's listening socket. It is bound early in startup, so that a gateway with a port
-//! conflict or a bad certificate fails before it affects the cluster.
+//! conflict or a bad certificate fails before it registers with the cluster.
 //!
 //! Until the gateway is ready, the liveness check succeeds, and all other requests get a 503 that
 //! says why the gateway is not ready.

@@ -58,7 +58,7 @@ impl TrustedProxies {
             .any(|network| network.contains(address))
     }
 
-    /// Determines the original client of a request received from `peer`.
+    /// Determines the original client of a request received from `peer_ip`.
     pub(super) fn resolve_client(
         &self,
         peer_ip: IpAddr,
@@ -89,7 +89,7 @@ impl TrustedProxies {
     }
 }
 
-/// Returns the values of a list header in reverse order.
+/// Returns the comma-separated values of a header, last value first.
 fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     let header_lines: Vec<_> = headers.get_all(name).iter().collect();
     // A value that is not text becomes `?`, which is neither a valid address nor `https`.
@@ -113,7 +113,11 @@ fn parse_address(text: &str) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn client(proxies: &TrustedProxies, peer: &str, headers: &[(&'static str, &str)]) -> Client {
+    fn resolve_client(
+        proxies: &TrustedProxies,
+        peer: &str,
+        headers: &[(&'static str, &str)],
+    ) -> Client {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
@@ -129,7 +133,7 @@ mod tests {
         let client = proxies.resolve_client(peer.parse().unwrap(), false, &headers);
         client
             .address
-            .map_or("nobody".to_owned(), |address| address.to_string())
+            .map_or("no address".to_owned(), |address| address.to_string())
     }
 
     #[test]
@@ -169,7 +173,7 @@ mod tests {
         for invalid_address in ["unknown", "", "203.0.113.9,", "203.0.113.9 192.0.2.1"] {
             assert_eq!(
                 client_address("10.0.0.2", &[invalid_address]),
-                "nobody",
+                "no address",
                 "{invalid_address:?}"
             );
         }
@@ -179,7 +183,7 @@ mod tests {
     fn proxy_tls_is_assumed_unless_forwarded_proto_differs() {
         let proxies = |terminates_tls| TrustedProxies::new(&["10.0.0.2"], terminates_tls).unwrap();
         let is_tls = |terminates_tls, peer, headers: &[_]| {
-            client(&proxies(terminates_tls), peer, headers).is_tls
+            resolve_client(&proxies(terminates_tls), peer, headers).is_tls
         };
         assert!(
             is_tls(true, "10.0.0.2", &[])

@@ -21,7 +21,7 @@ use tenfour_ops::now_ms;
 use tenfour_ops::requester::RequestContext;
 use tokio_rustls::rustls::ServerConnection;
 
-/// Placeholder for redacted secrets.
+/// Replaces secrets in logged URLs.
 const REDACTED: &str = "HIDDEN";
 
 /// The remote end of a connection.
@@ -94,6 +94,7 @@ struct LoggedRequest {
     method: Method,
     uri: Uri,
     version: Version,
+    /// Whether the request is virtual-hosted-style.
     has_bucket_in_host: bool,
     is_copy: bool,
     content_length: Option<u64>,
@@ -190,9 +191,10 @@ impl RequestRecord {
         let range = headers
             .get(CONTENT_RANGE)
             .and_then(|range| range.to_str().ok());
-        let total_size = range.and_then(|range| range.rsplit('/').next()?.parse().ok());
-        let is_put = self.request.method == Method::PUT;
-        let size = if is_put {
+        let size_from_content_range =
+            range.and_then(|range| range.rsplit('/').next()?.parse().ok());
+        let is_put_request = self.request.method == Method::PUT;
+        let content_size = if is_put_request {
             self.request.object_bytes
         } else {
             header_u64(headers, CONTENT_LENGTH.as_str())
@@ -207,7 +209,9 @@ impl RequestRecord {
                 .filter(|key| is_safe_to_log(key, config)),
             transport: headers.get(TRANSPORT_HEADER).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
-            object_size: total_size.or(size).filter(|_| status.is_success()),
+            object_size: size_from_content_range
+                .or(content_size)
+                .filter(|_| status.is_success()),
             first_byte_ms: self.elapsed_ms(),
         });
     }
@@ -349,16 +353,16 @@ impl LoggedRequest {
             );
         }
         let mut names = query_pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
-        let signature_param =
+        let signature_parameter =
             names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
-        signature_param.map_or((None, None), |name| {
+        signature_parameter.map_or((None, None), |name| {
             (version_name(name == "Signature"), Some("QueryString"))
         })
     }
 }
 
-/// Extracts the access key from a SigV4 credential. Keys may contain slashes; the scope that
-/// follows has four parts.
+/// Extracts the access key from a SigV4 credential. An access key may contain slashes, so this
+/// function counts the scope's four parts from the end.
 fn access_key_from_credential(credential: &str) -> Option<String> {
     let key_end = credential.rmatch_indices('/').nth(3)?.0;
     Some(credential[..key_end].to_owned())

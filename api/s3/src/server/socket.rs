@@ -17,8 +17,8 @@ use tokio_rustls::rustls::ServerConnection;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// A client is stalled once writes have blocked for this long in total while it has accepted fewer
-/// than `WINDOW_BYTES_MIN` bytes. No client is disconnected sooner, even if other connections are
+/// A client is stalled if writes block for this long in total before the client has accepted
+/// `WINDOW_BYTES_MIN` bytes. No client is disconnected sooner, even if other connections are
 /// waiting.
 const STALL_WINDOW: Duration = Duration::from_secs(20);
 /// Bytes that a client must accept to restart the stall window. The window is long because the
@@ -175,8 +175,8 @@ impl AsyncWrite for Socket {
 pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain = async {
         stream.shutdown().await?;
-        let mut discarded = [0; 16 << 10];
-        while stream.read(&mut discarded).await? > 0 {}
+        let mut discard_buffer = [0; 16 << 10];
+        while stream.read(&mut discard_buffer).await? > 0 {}
         io::Result::Ok(())
     };
     let _ = tokio::time::timeout(LINGER_TIMEOUT.scaled(), drain).await;
@@ -216,7 +216,7 @@ mod tests {
     async fn only_stalled_readers_are_dropped_while_connections_wait() {
         let shortage = Shortage::default();
         let waiting_connection = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
-        let test = async {
+        let scenario = async {
             while !shortage.is_active() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -240,7 +240,7 @@ mod tests {
         };
         tokio::select! {
             () = waiting_connection => {}
-            () = test => {}
+            () = scenario => {}
         }
     }
 
@@ -281,7 +281,7 @@ mod tests {
         };
         let write_loop = async {
             loop {
-                // Small enough for TLS to buffer it even when the socket is full.
+                // Each write is small enough for TLS to buffer, even when the socket is full.
                 socket.write_all(&[7; 1 << 10]).await?;
                 socket.flush().await?;
             }

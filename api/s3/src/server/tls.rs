@@ -20,7 +20,7 @@ use tokio_rustls::server::TlsStream;
 use tracing::{info, warn};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between checks for changed files.
+/// Interval between checks for a changed certificate or key file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The record type with which every TLS connection starts.
 const HANDSHAKE_RECORD_TYPE: u8 = 22;
@@ -93,7 +93,7 @@ impl Tls {
             match self.reload().await {
                 Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
-                // This may be temporary: one of the two files may have been updated before the
+                // The error may be temporary: one of the two files may have been updated before the
                 // other.
                 Err(error) => {
                     warn!(
@@ -110,7 +110,7 @@ impl Tls {
     async fn reload(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let read_task = tokio::task::spawn_blocking(move || files.read());
-        // The task fails only if the runtime is shutting down.
+        // The blocking task fails only if the runtime is shutting down.
         let Ok(pem) = read_task.await else {
             return Ok(false);
         };
@@ -303,10 +303,10 @@ pub mod tests {
         assert!(can_connect(&tls, &old_certificate).await);
         assert!(!tls.reload().await.unwrap());
 
-        let old_key = std::fs::read(&files.key).unwrap();
+        let old_key_pem = std::fs::read(&files.key).unwrap();
         let (_, new_certificate) = write_certificate(dir.path());
-        let new_key = std::fs::read(&files.key).unwrap();
-        std::fs::write(&files.key, old_key).unwrap();
+        let new_key_pem = std::fs::read(&files.key).unwrap();
+        std::fs::write(&files.key, old_key_pem).unwrap();
         assert!(
             tls.reload()
                 .await
@@ -318,7 +318,7 @@ pub mod tests {
             can_connect(&tls, &old_certificate).await && !can_connect(&tls, &new_certificate).await
         );
 
-        std::fs::write(&files.key, new_key).unwrap();
+        std::fs::write(&files.key, new_key_pem).unwrap();
         assert!(tls.reload().await.unwrap());
         assert!(
             can_connect(&tls, &new_certificate).await && !can_connect(&tls, &old_certificate).await
@@ -393,11 +393,11 @@ pub mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, _) = write_certificate(dir.path());
         let error_message = |files: TlsFiles| files.check().unwrap_err().to_string();
-        let missing_key = TlsFiles {
+        let files_with_missing_key = TlsFiles {
             key: dir.path().join("gone.pem"),
             ..files.clone()
         };
-        assert!(error_message(missing_key).contains("gone.pem: No such file"));
+        assert!(error_message(files_with_missing_key).contains("gone.pem: No such file"));
         let swapped_files = TlsFiles {
             certificate: files.key.clone(),
             key: files.certificate.clone(),

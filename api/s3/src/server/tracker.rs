@@ -41,7 +41,7 @@ pub struct RequestTracker {
     method: Method,
     path: String,
     id: Arc<str>,
-    started: Instant,
+    started_at: Instant,
     content_length: u64,
     response: Option<ResponseSummary>,
     bytes_sent: u64,
@@ -71,11 +71,11 @@ impl Telemetry {
         let find_bucket_counters = || {
             let (name, _) =
                 host::bucket_and_path(&parts.headers, &parts.uri, rules.domain.as_deref())?;
-            let exists = |name: &str| {
+            let bucket_exists = |name: &str| {
                 BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name))
             };
-            exists(name.as_str())
-                .then(|| self.requests.bucket_counters(name.as_str(), exists))
+            bucket_exists(name.as_str())
+                .then(|| self.requests.bucket_counters(name.as_str(), bucket_exists))
                 .flatten()
         };
         let content_length = parts
@@ -99,7 +99,7 @@ impl Telemetry {
             method: parts.method.clone(),
             path: parts.uri.path().to_owned(),
             id: request_id.clone(),
-            started: started_at,
+            started_at,
             content_length: content_length.unwrap_or(0),
             response: None,
             bytes_sent: 0,
@@ -149,7 +149,7 @@ impl RequestTracker {
         &mut self,
         response: &HttpResponse,
         progress: &BodyProgress,
-        is_audit_unavailable: bool,
+        is_audit_log_unavailable: bool,
         load_config: impl FnOnce() -> Arc<Config>,
     ) {
         let status = response.status();
@@ -164,7 +164,7 @@ impl RequestTracker {
                 RequestTransport::Http
             },
             error: is_error.then(|| error_code(response)).flatten(),
-            time_to_first_byte: self.started.elapsed(),
+            time_to_first_byte: self.started_at.elapsed(),
             bytes_received: if progress.is_drained() {
                 self.content_length
             } else {
@@ -172,13 +172,13 @@ impl RequestTracker {
             },
         });
         if let Some(log_record) = &mut self.log_record {
-            log_record.record_response(response, is_audit_unavailable, &load_config());
+            log_record.record_response(response, is_audit_log_unavailable, &load_config());
         }
     }
 
-    /// Runs `work`, which produces response bytes, within the request's trace.
-    pub fn run_in_trace<T>(&self, work: impl FnOnce() -> T) -> T {
-        trace::sync_scope(self.trace.as_ref(), work)
+    /// Runs `produce_bytes`, which produces response bytes, within the request's trace.
+    pub fn run_in_trace<T>(&self, produce_bytes: impl FnOnce() -> T) -> T {
+        trace::sync_scope(self.trace.as_ref(), produce_bytes)
     }
 
     /// Counts response body bytes as sent.
@@ -192,7 +192,7 @@ impl RequestTracker {
 
 impl Drop for RequestTracker {
     fn drop(&mut self) {
-        let (response, elapsed) = (self.response.as_ref(), self.started.elapsed());
+        let (response, elapsed) = (self.response.as_ref(), self.started_at.elapsed());
         let completed_request = CompletedRequest {
             operation: self.operation,
             transport: response.map_or(RequestTransport::Http, |response| response.transport),

@@ -170,13 +170,13 @@ impl Operations {
     }
 }
 
-/// Parses the requested ACL from the headers or the XML body. Also returns the owner id in the
-/// body, if there is a body.
+/// Parses the requested ACL from the headers or the XML body. For an XML body, also returns the
+/// owner id that it names.
 fn parse_acl_and_owner(
     headers: &HeaderMap,
-    document: Option<AccessControlPolicy>,
+    policy_document: Option<AccessControlPolicy>,
 ) -> Result<(RequestedAcl, Option<String>), Rejection> {
-    match (requested_acl(headers)?, document) {
+    match (requested_acl(headers)?, policy_document) {
         (RequestedAcl::Unspecified, None) => Err(custom_rejection(
             "MissingSecurityHeader",
             400,
@@ -227,7 +227,7 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
 /// Rejects an ACL that names a different owner, since an ACL cannot transfer ownership.
 fn check_owner_unchanged(requested_owner_id: Option<&str>, acl: &Acl) -> Result<(), Rejection> {
     match requested_owner_id {
-        Some(named_owner) if named_owner != acl.owner => Err(errors::rejection(
+        Some(requested_owner) if requested_owner != acl.owner => Err(errors::rejection(
             S3ErrorCode::AccessDenied,
             "Access Denied: the Owner in the ACL is not the current owner. An ACL cannot transfer ownership.",
         )),

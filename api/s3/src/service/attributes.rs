@@ -45,7 +45,7 @@ impl Operations {
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
-        let parts_page = PartsPageRequest {
+        let parts_page_request = PartsPageRequest {
             part_number_marker: input
                 .part_number_marker
                 .map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
@@ -56,7 +56,7 @@ impl Operations {
         let mut object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
-        // The part list includes checksums.
+        // `ObjectParts` needs checksum access too, because the part list includes checksums.
         let needs_checksums = is_requested(ObjectAttributes::CHECKSUM)
             || is_requested(ObjectAttributes::OBJECT_PARTS);
         let scope = if needs_checksums {
@@ -88,7 +88,7 @@ impl Operations {
                     &key,
                     (&manifest, attributes.id),
                     total_parts,
-                    parts_page,
+                    parts_page_request,
                 )
                 .await?,
             ),

@@ -88,13 +88,13 @@ impl Operations {
             .and_then(|limit| usize::try_from(limit).ok())
             .unwrap_or(usize::MAX)
             .max(1);
-        let is_other_region = input
+        let is_filtered_to_other_region = input
             .bucket_region
             .is_some_and(|region| *region != *self.region);
         let mut page: Vec<_> = all_buckets
             .into_iter()
             .filter(|bucket| {
-                !is_other_region
+                !is_filtered_to_other_region
                     && bucket.name.as_str().starts_with(&prefix)
                     && bucket.name.as_str() > start_after.as_str()
             })
@@ -168,9 +168,9 @@ impl Operations {
         }
         match buckets::create(&*self.backend, &bucket_creator, name.clone(), settings).await {
             Ok(_) => {}
-            // As in S3, recreating one's own bucket succeeds in us-east-1. A request that asks for
-            // Object Lock still fails, because a success would wrongly suggest that Object Lock is
-            // now enabled.
+            // As in S3, recreating one's own bucket succeeds in us-east-1. If the request asks for
+            // Object Lock, it fails nevertheless, because a success would wrongly suggest that
+            // Object Lock is now enabled.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
                 if is_object_lock_off && &*self.region == DEFAULT_REGION =>
             {

@@ -87,7 +87,7 @@ impl Operations {
         .map_err(to_s3_error)
     }
 
-    /// Like `customer_key`, for a read. Rejects a request that tries to choose an encryption
+    /// Parses the SSE-C key of a read request. Rejects a request that tries to choose an encryption
     /// method.
     pub(super) fn customer_key_for_read<T>(
         &self,
@@ -162,7 +162,7 @@ impl Operations {
             rule.blocks_customer_keys = blocks_sse_c;
         } else if blocks_sse_c == Some(true) {
             let message = format!(
-                "Blocking SSE-C needs cluster level {BLOCKED_ENCRYPTION_TYPES_LEVEL}: finish upgrading the cluster \
+                "Blocking SSE-C requires cluster feature level {BLOCKED_ENCRYPTION_TYPES_LEVEL}: finish upgrading the cluster \
                  first."
             );
             return Err(to_s3_error(errors::rejection(
@@ -233,12 +233,12 @@ fn rule_to_dto(
         ..
     }: Rule,
 ) -> ServerSideEncryptionRule {
-    let default_encryption = ServerSideEncryptionByDefault {
+    let encryption_by_default = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
         sse_algorithm: ServerSideEncryption::from_static(if is_kms { AWS_KMS } else { AES256 }),
     };
     ServerSideEncryptionRule {
-        apply_server_side_encryption_by_default: Some(default_encryption),
+        apply_server_side_encryption_by_default: Some(encryption_by_default),
         bucket_key_enabled: Some(bucket_key),
     }
 }
@@ -250,16 +250,16 @@ fn parse_rule(configuration: ServerSideEncryptionConfiguration) -> Result<Rule, 
         ));
     };
     let bucket_key = rule.bucket_key_enabled == Some(true);
-    let Some(default_encryption) = rule.apply_server_side_encryption_by_default else {
+    let Some(encryption_by_default) = rule.apply_server_side_encryption_by_default else {
         return Ok(Rule {
             bucket_key,
             ..Rule::default()
         });
     };
-    let key_id = default_encryption
+    let key_id = encryption_by_default
         .kms_master_key_id
         .filter(|id| !id.is_empty());
-    match default_encryption.sse_algorithm.as_str() {
+    match encryption_by_default.sse_algorithm.as_str() {
         AWS_KMS => Ok(Rule {
             is_kms: true,
             key_id,

@@ -33,8 +33,8 @@ use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
-    /// Takes the form from the request's extensions; its signature is already verified. The form is
-    /// not in the body, because s3s was given only [`form::placeholder_request`].
+    /// Handles a form whose signature is already verified. The form is in the request's extensions
+    /// rather than its body, because s3s was given only [`form::placeholder_request`].
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
@@ -134,7 +134,7 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. A file whose size is outside the allowed range shows up as
+/// Maps a write error to an S3 error. A file whose size is outside `allowed_sizes` is reported as
 /// `SourceError::TooLong` or `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
@@ -198,7 +198,7 @@ fn tagging_header(document: &str) -> Result<String, Rejection> {
 
 /// Converts form fields to the headers of the equivalent PUT.
 fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
-    let (mut headers, mut ignored_headers) = (HeaderMap::new(), HeaderMap::new());
+    let (mut headers, mut other_field_headers) = (HeaderMap::new(), HeaderMap::new());
     for (name, value) in fields {
         let (name, value) = match name.as_str() {
             "acl" | "content-md5" | "tagging" if value.is_empty() => continue,
@@ -212,7 +212,7 @@ fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
                 parse_header(name, value)?
             }
             name => {
-                ignored_headers
+                other_field_headers
                     .extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
                 continue;
             }
@@ -220,6 +220,6 @@ fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
         headers.insert(name, value);
     }
     let headers = canonicalize_headers(&headers).unwrap_or(headers);
-    reject_unsupported(&headers).and_then(|()| reject_unsupported(&ignored_headers))?;
+    reject_unsupported(&headers).and_then(|()| reject_unsupported(&other_field_headers))?;
     Ok(headers)
 }

@@ -29,7 +29,7 @@ use tenfour_types::{ObjectKey, VersionRef};
 
 const EXPIRATION_HEADER: &str = "x-amz-expiration";
 
-/// Reported as `TransitionDefaultMinimumObjectSize` if the client did not set it.
+/// The value reported for `TransitionDefaultMinimumObjectSize` if the client did not set one.
 const DEFAULT_TRANSITION_MINIMUM: &str =
     TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
 const VALID_TRANSITION_MINIMUMS: [&str; 2] = [
@@ -57,13 +57,13 @@ impl Operations {
                 message,
             )));
         };
-        let minimum_size = lifecycle
+        let transition_minimum_size = lifecycle
             .transition_minimum
             .clone()
             .unwrap_or_else(|| DEFAULT_TRANSITION_MINIMUM.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
             rules: Some(lifecycle_rules::rules_to_dto(&lifecycle)),
-            transition_default_minimum_object_size: Some(minimum_size.into()),
+            transition_default_minimum_object_size: Some(transition_minimum_size.into()),
         }))
     }
 
@@ -79,17 +79,18 @@ impl Operations {
                 message,
             )));
         };
-        let minimum_size = request.input.transition_default_minimum_object_size;
-        let minimum_size = minimum_size
+        let transition_minimum_size = request.input.transition_default_minimum_object_size;
+        let transition_minimum_size = transition_minimum_size
             .as_ref()
             .map_or(
                 DEFAULT_TRANSITION_MINIMUM,
                 TransitionDefaultMinimumObjectSize::as_str,
             )
             .to_owned();
-        if !VALID_TRANSITION_MINIMUMS.contains(&minimum_size.as_str()) {
-            let message =
-                format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum_size}");
+        if !VALID_TRANSITION_MINIMUMS.contains(&transition_minimum_size.as_str()) {
+            let message = format!(
+                "Invalid TransitionDefaultMinimumObjectSize found: {transition_minimum_size}"
+            );
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidRequest,
                 message,
@@ -98,7 +99,7 @@ impl Operations {
         let rules = lifecycle_rules::parse_rules(configuration).map_err(to_s3_error)?;
         let lifecycle = Lifecycle {
             rules,
-            transition_minimum: Some(minimum_size.clone()),
+            transition_minimum: Some(transition_minimum_size.clone()),
         };
         let change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
@@ -108,7 +109,7 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
-            transition_default_minimum_object_size: Some(minimum_size.into()),
+            transition_default_minimum_object_size: Some(transition_minimum_size.into()),
         }))
     }
 

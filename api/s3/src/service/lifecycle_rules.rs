@@ -1,5 +1,6 @@
 //! Validates lifecycle rules, and converts them between S3's format and the stored format. Where
-//! the S3 documentation is silent, this module follows Amazon S3's actual behaviour.
+//! the S3 documentation does not specify a behaviour, this module follows Amazon S3's actual
+//! behaviour.
 
 use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection};
@@ -98,17 +99,20 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
         }
     };
     check_filter(&filter)?;
-    let current_classes = input
+    let current_transition_classes = input
         .transitions
         .into_iter()
         .flatten()
         .map(|input| input.storage_class);
-    let noncurrent_classes = input
+    let noncurrent_transition_classes = input
         .noncurrent_version_transitions
         .into_iter()
         .flatten()
         .map(|input| input.storage_class);
-    if let Some(class) = current_classes.chain(noncurrent_classes).next() {
+    if let Some(class) = current_transition_classes
+        .chain(noncurrent_transition_classes)
+        .next()
+    {
         let class = class
             .as_ref()
             .map_or("another class", |class| class.as_str());
@@ -177,7 +181,9 @@ fn parse_filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
             if condition_count(&filter) >= 2 {
                 Ok(filter)
             } else {
-                Err(malformed_xml("And must contain at least two conditions"))
+                Err(malformed_xml(
+                    "an And element must contain at least two conditions",
+                ))
             }
         }
         _ => Err(malformed_xml(
@@ -268,7 +274,7 @@ fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn parse_positive(input: i32, field_name: &str, action: &str) -> Result<u32, Rejection> {
+fn parse_positive_integer(input: i32, field_name: &str, action: &str) -> Result<u32, Rejection> {
     let number = u32::try_from(input).ok().filter(|number| *number > 0);
     number.ok_or_else(|| {
         invalid_argument(format!(
@@ -296,7 +302,7 @@ fn parse_expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expi
         require_prefix_only(filter, "ExpiredObjectDeleteMarker")?;
     }
     let days = days
-        .map(|days| parse_positive(days, "Days", "Expiration"))
+        .map(|days| parse_positive_integer(days, "Days", "Expiration"))
         .transpose()?;
     Ok(Expiration {
         days,
@@ -328,9 +334,9 @@ fn parse_noncurrent_expiration(
     }
     let retained_version_count = input.newer_noncurrent_versions;
     Ok(NoncurrentExpiration {
-        days: parse_positive(days, "NoncurrentDays", ACTION)?,
+        days: parse_positive_integer(days, "NoncurrentDays", ACTION)?,
         newer: retained_version_count
-            .map(|count| parse_positive(count, "NewerNoncurrentVersions", ACTION))
+            .map(|count| parse_positive_integer(count, "NewerNoncurrentVersions", ACTION))
             .transpose()?,
     })
 }
@@ -345,7 +351,7 @@ fn parse_abort_days(
     let days = days.ok_or_else(|| {
         malformed_xml("AbortIncompleteMultipartUpload must have DaysAfterInitiation")
     })?;
-    parse_positive(days, "DaysAfterInitiation", ACTION)
+    parse_positive_integer(days, "DaysAfterInitiation", ACTION)
 }
 
 /// Checks that legacy (V1) rules, which have a top-level `Prefix`, are not mixed with rules that
@@ -491,7 +497,7 @@ mod tests {
     fn configuration_from_xml(rules: &str) -> BucketLifecycleConfiguration {
         let xml = format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>");
         BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(xml.as_bytes()))
-            .expect("a configuration")
+            .expect("the test XML should be a valid configuration")
     }
 
     /// Wraps XML elements in a rule with an id and a status.
@@ -536,8 +542,8 @@ mod tests {
                 let mut bytes = Vec::new();
                 configuration
                     .serialize(&mut Serializer::new(&mut bytes))
-                    .expect("XML");
-                String::from_utf8(bytes).expect("text")
+                    .expect("the configuration should serialize");
+                String::from_utf8(bytes).expect("the XML should be UTF-8")
             };
             assert_eq!(
                 to_xml(BucketLifecycleConfiguration { rules }),

@@ -70,11 +70,11 @@ fn to_response_page(
     key_encoding: KeyEncoding,
     owner: Option<&Owner>,
 ) -> ResponsePage {
-    let last_key = page.entries.last().map(|entry| entry.sort_key().to_owned());
+    let last_sort_key = page.entries.last().map(|entry| entry.sort_key().to_owned());
     let mut response_page = ResponsePage {
         contents: Vec::new(),
         prefixes: Vec::new(),
-        next_marker: if page.has_more { last_key } else { None },
+        next_marker: if page.has_more { last_sort_key } else { None },
     };
     for entry in page.entries {
         let (key, size, object_etag, modified_ms, checksums, storage_class) = match entry {
@@ -234,13 +234,13 @@ impl Operations {
     ) -> Owner {
         let config = self.backend.config();
         let bucket = config.buckets.get(access_request.bucket());
-        let has_acls = bucket.is_some_and(|bucket| {
+        let are_acls_enabled = bucket.is_some_and(|bucket| {
             tenfour_ops::stored_acls::are_enabled(&config.bucket_settings(bucket.id))
         });
         let (_, attributes) = split(upload.headers.clone());
         attributes
             .owner()
-            .filter(|_| has_acls)
+            .filter(|_| are_acls_enabled)
             .map_or_else(|| bucket_owner.clone(), |id| self.user_dto(id))
     }
 

@@ -70,8 +70,8 @@ impl Operations {
     }
 
     /// Refreshes the cached configuration, so that this gateway applies a changed setting at once.
-    /// A failure is ignored: this gateway then picks up the change with its next request, as the
-    /// other gateways do.
+    /// If the refresh fails, this gateway picks up the change with its next request, as the other
+    /// gateways do.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
@@ -81,28 +81,28 @@ impl Operations {
 /// bucket, and must not deny log delivery.
 ///
 /// The root user owns the buckets of all IAM users, so the same-owner check alone would let one
-/// team write into another team's bucket. Therefore either the target must also grant log delivery,
-/// or the requester must be allowed to write the log objects.
+/// team write into another team's bucket. So one more condition applies: either the target grants
+/// log delivery, or the requester is allowed to write the log objects.
 fn check_target(
     config: &Config,
     access_request: &AccessRequest,
     target: &LogTarget,
     region: &str,
 ) -> Result<(), Rejection> {
-    let invalid_target =
+    let invalid_target_error =
         |message: &'static str| custom_rejection("InvalidTargetBucketForLogging", 400, message);
     let source_bucket = access_request.check(config).map_err(OpError::from)?;
     let target_bucket = config.buckets.get(&parse_bucket_name(&target.bucket)?);
     let target_bucket = target_bucket
-        .ok_or_else(|| invalid_target("The target bucket for logging does not exist"))?;
+        .ok_or_else(|| invalid_target_error("The target bucket for logging does not exist"))?;
     if target_bucket.owner != source_bucket.owner {
-        return Err(invalid_target(
+        return Err(invalid_target_error(
             "The owner for the bucket to be logged and the target bucket must be the same.",
         ));
     }
     let key = target.generate_key(&source_bucket.name, region, now_ms());
-    let key =
-        key.ok_or_else(|| invalid_target("TargetPrefix does not produce valid object keys."))?;
+    let key = key
+        .ok_or_else(|| invalid_target_error("TargetPrefix does not produce valid object keys."))?;
     let log_write_request = access_request
         .requester()
         .access_request(target_bucket.name.clone(), None)
@@ -119,11 +119,11 @@ fn check_target(
         condition_keys::from_operation("PutObject"),
     );
     match LogDeliveryDecision::evaluate(config, &source_bucket.name, target_bucket, &key) {
-        LogDeliveryDecision::Denied => Err(invalid_target(
+        LogDeliveryDecision::Denied => Err(invalid_target_error(
             "The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com.",
         )),
         LogDeliveryDecision::Unspecified if log_write_request.check(config).is_err() => {
-            Err(invalid_target(
+            Err(invalid_target_error(
                 "You must have s3:PutObject permission for the target prefix, or the target bucket \
              must grant it to logging.s3.amazonaws.com.",
             ))

@@ -34,10 +34,10 @@ pub use operations::Operations;
 use s3s::dto;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
-/// Defines one `S3` trait method per line of the form `name = handler(argument): Input -> Output`.
-/// Each method has the signature that `async_trait` would generate.
+/// Defines one `S3` trait method per line of the form `name = handler(argument): Input -> Output`,
+/// where `argument` is optional. Each method has the signature that `async_trait` would generate.
 macro_rules! operations {
-    ($($name:ident = $method:ident($($handler:expr)?): $input:ident -> $output:ident;)*) => {$(
+    ($($name:ident = $handler:ident($($argument:expr)?): $input:ident -> $output:ident;)*) => {$(
         fn $name<'this, 'response>(
             &'this self,
             request: S3Request<dto::$input>,
@@ -46,7 +46,7 @@ macro_rules! operations {
             'this: 'response,
             Self: 'response,
         {
-            Box::pin(self.$method($($handler,)? request))
+            Box::pin(self.$handler($($argument,)? request))
         }
     )*};
 }

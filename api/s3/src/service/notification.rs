@@ -18,7 +18,7 @@ use tenfour_ops::requester::RequestContext;
 use tenfour_ops::{buckets, now_ms};
 
 impl Operations {
-    /// Returns an empty configuration if the bucket has none.
+    /// Returns the bucket's notification configuration, which is empty if none is set.
     pub(super) async fn on_get_bucket_notification_configuration(
         &self,
         request: S3Request<GetBucketNotificationConfigurationInput>,
@@ -187,7 +187,7 @@ fn parse_rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
             .as_ref()
             .map_or("", FilterRuleName::as_str)
             .to_ascii_lowercase();
-        let field = match name.as_str() {
+        let prefix_or_suffix = match name.as_str() {
             "prefix" => &mut rule.prefix,
             "suffix" => &mut rule.suffix,
             _ => {
@@ -196,7 +196,10 @@ fn parse_rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
                 ));
             }
         };
-        if field.replace(value.unwrap_or_default()).is_some() {
+        if prefix_or_suffix
+            .replace(value.unwrap_or_default())
+            .is_some()
+        {
             return Err(invalid_argument(format!(
                 "Cannot specify more than one {name} rule in a filter."
             )));

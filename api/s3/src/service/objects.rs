@@ -220,7 +220,7 @@ impl Operations {
         let copy_source = CopySourceSpec {
             conditions,
             customer_key: source_customer_key,
-            ..parse_copy_origin(&request, &input.copy_source)?
+            ..parse_copy_source(&request, &input.copy_source)?
         };
         let requested_encryption =
             self.requested_encryption(&request.extensions, canonical_headers(&request))?;
@@ -254,11 +254,11 @@ impl Operations {
             || copy_source.version.is_some();
         let has_changes =
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
-        let is_in_place = copy_source.key == key && copy_source.access.bucket() == access.bucket();
+        let is_self_copy = copy_source.key == key && copy_source.access.bucket() == access.bucket();
         // As in S3, copying an object onto itself is allowed if the bucket has default encryption,
-        // which counts as a change.
+        // because applying that encryption counts as a change.
         if !has_changes
-            && is_in_place
+            && is_self_copy
             && self
                 .get_setting(&access, bucket_default::DOCUMENT_NAME)
                 .await?
@@ -290,23 +290,23 @@ impl Operations {
             reading::with_conditional_access(&*self.backend, &access_request, &key, &precondition)
                 .await
                 .map_err(to_s3_error)?;
-        let mut stored_metadata =
+        let mut object_headers =
             stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access_request, &stored_metadata)
+        retention::validate_lock_headers(&*self.backend, &access_request, &object_headers)
             .await
             .map_err(to_s3_error)?;
         self.apply_acl(
             &access_request,
             canonical_headers(&request),
-            &mut stored_metadata,
+            &mut object_headers,
         )
         .await?;
         let encryption =
             WriteEncryption::new(&*self.backend, &access_request, requested_encryption)
                 .await
                 .map_err(to_s3_error)?;
-        encryption.add_to_headers(&mut stored_metadata);
-        let (new_headers, new_attributes) = attributes::split(stored_metadata);
+        encryption.add_to_headers(&mut object_headers);
+        let (new_headers, new_attributes) = attributes::split(object_headers);
         let requested_checksum =
             translate::parse_upload_checksum(input.checksum_algorithm.as_ref(), None)
                 .map_err(to_s3_error)?;
@@ -331,12 +331,14 @@ impl Operations {
                 with_source_tags(&access_request, &source_attributes.tags)
             };
             access_request.check(&self.backend.config())?;
-            let is_tagged = !replaces_tags && !source_attributes.tags.is_empty();
-            if is_tagged && !self.may_copy_tags(&copy_source, source_attributes, &access_request) {
+            let copies_source_tags = !replaces_tags && !source_attributes.tags.is_empty();
+            if copies_source_tags
+                && !self.may_copy_tags(&copy_source, source_attributes, &access_request)
+            {
                 return Err(OpError::Access(AccessError::Denied));
             }
-            // Only the tags come from the source. Object Lock settings and the storage class are
-            // never copied.
+            // Of the attributes, only the tags can come from the source. Object Lock settings and
+            // the storage class are never copied.
             let tags = if replaces_tags {
                 new_attributes.tags.clone()
             } else {
@@ -393,9 +395,9 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Returns whether the cached policies allow a deletion. Anonymous requests are checked with
-    /// this function first, because each denial in [`delete::delete_many`] may query the metadata
-    /// service.
+    /// Returns whether the cached policies allow a deletion. This check runs first for anonymous
+    /// requests, to protect the metadata service: [`delete::delete_many`] may query that service
+    /// for each denied key.
     fn may_delete(&self, access_request: &AccessRequest, identifier: &ObjectIdentifier) -> bool {
         let actions = actions::for_operation("DeleteObject", identifier.version_id.is_some())
             .unwrap_or_default();
@@ -435,7 +437,7 @@ impl Operations {
 
 /// Parses the source of a copy. The result covers the whole object and has no conditions; the
 /// caller sets the range and conditions.
-pub(super) fn parse_copy_origin<T>(
+pub(super) fn parse_copy_source<T>(
     request: &S3Request<T>,
     source: &CopySource,
 ) -> S3Result<CopySourceSpec> {

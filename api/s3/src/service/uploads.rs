@@ -1,7 +1,7 @@
 //! Handlers for multipart uploads.
 
 use super::encryption::to_header_map;
-use super::objects::parse_copy_origin;
+use super::objects::parse_copy_source;
 use super::operations::{Operations, access_request};
 use super::translate::{
     self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto,
@@ -186,7 +186,7 @@ impl Operations {
             conditions,
             range: source_range,
             customer_key,
-            ..parse_copy_origin(&request, &input.copy_source)?
+            ..parse_copy_source(&request, &input.copy_source)?
         };
         let upload_view = self.find_upload(&access, &key, upload_id).await?;
         let checksum_kind = upload::part_checksum_kind(&upload_view, None).map_err(to_s3_error)?;

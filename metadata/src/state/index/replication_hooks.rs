@@ -18,7 +18,7 @@ pub(super) fn on_version_added(
     if ReplicationStatus::from_headers(&row.manifest.headers) != Some(ReplicationStatus::Pending) {
         return Ok(());
     }
-    let task = new_task(txn, key, row, time_of_change(txn, row)?);
+    let task = new_task(txn, key, row, change_time_ms(txn, row)?);
     queue::insert(txn.table, bucket, TaskState::Pending, &task)
 }
 
@@ -32,17 +32,18 @@ pub(super) fn on_attributes_changed(
     if !is_tracked(&row.manifest) {
         return Ok(());
     }
-    let now_ms = time_of_change(txn, row)?;
+    let now_ms = change_time_ms(txn, row)?;
     enqueue(txn, object, row, now_ms)
 }
 
 /// Returns the later of the version's modification time and the cluster time. The cluster time lags
 /// by up to half a minute, so a new version gets its modification time.
-fn time_of_change(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
+fn change_time_ms(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
     Ok(cluster_time(txn.table)?.max(row.manifest.modified_ms))
 }
 
-/// Removes the rows of a version that was deleted, or that belongs to another group after a split.
+/// Removes the task and the replica id of a version that was deleted, or that belongs to another
+/// group after a split.
 pub(super) fn on_version_removed(
     txn: &mut IndexTxn<'_>,
     (bucket, key): (BucketId, &str),
@@ -57,7 +58,7 @@ pub(super) fn on_version_removed(
     Ok(())
 }
 
-/// Whether the destination lacks the version, or its latest change.
+/// Whether the version, or its latest change, has not reached the destination yet.
 pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
     matches!(
         ReplicationStatus::from_headers(&manifest.headers),
@@ -65,13 +66,14 @@ pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
     )
 }
 
+/// Whether the version is a replication source, and so may have rows in the queue.
 pub(super) fn is_tracked(manifest: &Manifest) -> bool {
     ReplicationStatus::from_headers(&manifest.headers)
         .is_some_and(|status| status != ReplicationStatus::Replica)
 }
 
-/// Makes a version pending under a new revision. An existing task keeps its age and its attempt.
-/// The caller stores `row`.
+/// Makes a version pending under a new revision. An existing task keeps its queue time and its
+/// current attempt (a worker's claim). The caller stores `row`.
 pub(super) fn enqueue(
     txn: &mut IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),

@@ -1,5 +1,5 @@
-//! The rows of the replication queue: tasks, their index by age, the ids of replicas, and each
-//! bucket's counts.
+//! The rows of the replication queue: tasks, an index of tasks by age, version ids at the
+//! destination, and each bucket's task counts.
 
 use crate::state::index::slots;
 use crate::state::keys::{self, tag};
@@ -18,15 +18,16 @@ const PAGE_TASKS_MAX: usize = 128;
 /// The second byte of a row key. The bucket id comes next.
 #[derive(Clone, Copy)]
 enum RowKind {
-    /// `ReplicationBacklog`.
+    /// The bucket's `ReplicationBacklog`.
     Backlog = 0,
-    /// Key, version → `Task`. A key's oldest version sorts first.
+    /// (object key, version) → pending `Task`. An object's oldest version sorts first.
     Pending = 1,
-    /// Like `Pending`.
+    /// (object key, version) → failed `Task`.
     Failed = 2,
-    /// `Task::since_ms`, key, version → key, for each pending task.
+    /// (`Task::since_ms`, object key, version) → object key, for each pending task.
     ByAge = 3,
-    /// Key, version → the destination's version id, if the destination assigns its own ids.
+    /// (object key, version) → the destination's version id, if the destination assigns its own
+    /// ids.
     ReplicaId = 4,
 }
 
@@ -70,23 +71,23 @@ impl<'a> TaskId<'a> {
     }
 
     fn row_key(self, kind: RowKind) -> Vec<u8> {
-        self.append_to(kind.bucket_prefix(self.bucket))
+        self.append_to_prefix(kind.bucket_prefix(self.bucket))
     }
 
     fn age_row_key(self, since_ms: u64) -> Vec<u8> {
         let mut prefix = RowKind::ByAge.bucket_prefix(self.bucket);
         prefix.extend(since_ms.to_be_bytes());
-        self.append_to(prefix)
+        self.append_to_prefix(prefix)
     }
 
-    fn append_to(self, prefix: Vec<u8>) -> Vec<u8> {
+    fn append_to_prefix(self, prefix: Vec<u8>) -> Vec<u8> {
         let mut row_key = keys::with_terminated_text(prefix, self.key);
-        let (is_own, order) = self.version.rank();
-        row_key.push(u8::from(is_own));
+        let (is_locally_assigned, order) = self.version.rank();
+        row_key.push(u8::from(is_locally_assigned));
         row_key.extend(order.to_be_bytes());
         row_key.extend(self.version.nonce.to_be_bytes());
-        if let Some(foreign) = self.version.foreign {
-            row_key.extend(foreign.as_str().as_bytes());
+        if let Some(foreign_id) = self.version.foreign {
+            row_key.extend(foreign_id.as_str().as_bytes());
         }
         row_key
     }
@@ -100,7 +101,7 @@ pub(super) fn get(
     rows::get(table, Space::State, &task_id.row_key(state.into()))
 }
 
-/// Adds the task of a version that has none.
+/// Adds a task. The version must not have a task already.
 pub(super) fn insert(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -120,7 +121,7 @@ pub(super) fn insert(
     })
 }
 
-/// Overwrites a pending task, whose age and size must be unchanged.
+/// Overwrites a pending task, whose `since_ms` and `size` must be unchanged.
 pub(super) fn update_pending(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -198,7 +199,7 @@ pub(super) fn update_backlog(
 ) -> Result<(), TableError> {
     let mut backlog = load_backlog(table, bucket)?;
     update(&mut backlog);
-    // No worker runs for an empty queue, so none would clear the error.
+    // Clear the error here, because no worker runs for an empty queue.
     if backlog.pending.versions == 0 {
         backlog.error.clear();
     }
@@ -210,7 +211,7 @@ pub(super) fn remove_backlog(table: &mut dyn TableMut, bucket: BucketId) {
     table.remove(Space::State, &RowKind::Backlog.bucket_prefix(bucket));
 }
 
-/// Returns up to `limit` rows that start with `prefix` and sort after `after`, with their keys.
+/// Returns up to `limit` (key, value) pairs whose keys start with `prefix` and sort after `after`.
 fn rows_after<T: DeserializeOwned>(
     table: &dyn Table,
     prefix: &[u8],
@@ -303,8 +304,8 @@ pub(super) fn list_tasks(
     for (_, task) in listed_tasks {
         let task_id = TaskId::for_task(bucket, &task);
         let prefix = RowKind::ReplicaId.key_prefix(bucket, task_id.key);
-        let own_row_key = task_id.row_key(RowKind::ReplicaId);
-        let newer_replica = rows_after(table, &prefix, Some(&own_row_key), 1)?.pop();
+        let replica_id_row_key = task_id.row_key(RowKind::ReplicaId);
+        let newer_replica = rows_after(table, &prefix, Some(&replica_id_row_key), 1)?.pop();
         tasks.push(TaskView {
             replica_id: replica_id(table, task_id)?,
             newer_replica_id: newer_replica.map(|(_, id)| id),

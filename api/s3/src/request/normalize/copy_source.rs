@@ -9,12 +9,12 @@ const COPY_SOURCE_HEADER: HeaderName = HeaderName::from_static("x-amz-copy-sourc
 /// Returns the replacement header, if the copy source needs rewriting.
 pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
     let original_value = headers.get(COPY_SOURCE_HEADER)?;
-    let encode_byte = |byte: &u8| match byte {
+    let escape_byte = |byte: &u8| match byte {
         b'+' => "%20".to_owned(),
         byte if byte.is_ascii() => char::from(*byte).to_string(),
         byte => format!("%{byte:02X}"),
     };
-    let source: String = original_value.as_bytes().iter().map(encode_byte).collect();
+    let source: String = original_value.as_bytes().iter().map(escape_byte).collect();
     let rewritten_value = HeaderValue::from_str(&source)
         .ok()
         .filter(|source| source != original_value)?;

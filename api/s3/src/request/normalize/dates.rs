@@ -62,8 +62,9 @@ pub fn to_rfc3339(text: &str) -> Option<String> {
 /// Parses a date in any format that clients send.
 pub fn parse(text: &str) -> Option<OffsetDateTime> {
     let http_text = text.trim().replace(" UTC", " GMT");
-    let (before_fraction, rest) = http_text.split_once('.').unwrap_or((&http_text, ""));
-    let zone = rest.trim_start_matches(|character: char| character.is_ascii_digit());
+    let (before_fraction, fraction_and_zone) =
+        http_text.split_once('.').unwrap_or((&http_text, ""));
+    let zone = fraction_and_zone.trim_start_matches(|character: char| character.is_ascii_digit());
     let parse_rfc2822 = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
     parse_rfc2822(&format!("{before_fraction}{zone}"))
         .or_else(|| parse_rfc2822(&reorder_obsolete_format(&http_text)?))
@@ -88,8 +89,8 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
         }
         _ => {}
     }
-    let zoned_date = OffsetDateTime::parse(&text, &Iso8601::DEFAULT);
-    zoned_date
+    let date_with_offset = OffsetDateTime::parse(&text, &Iso8601::DEFAULT);
+    date_with_offset
         .or_else(|_| {
             PrimitiveDateTime::parse(&text, &Iso8601::DEFAULT).map(PrimitiveDateTime::assume_utc)
         })
@@ -118,7 +119,8 @@ fn reorder_obsolete_format(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Returns a header's replacement, or `None` if it is unchanged.
+    /// Returns `None` if the header is unchanged, `Some(None)` if it is removed, and otherwise its
+    /// new value.
     fn replacement_for(name: &'static str, value: &'static str) -> Option<Option<String>> {
         let headers = HeaderMap::from_iter([(
             HeaderName::from_static(name),

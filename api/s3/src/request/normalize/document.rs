@@ -12,8 +12,8 @@ use hyper::{HeaderMap, Method};
 use s3s::{Body, S3Request, S3Result};
 use tenfour_ops::transfer::SourceError;
 
-/// Maximum size of a request body other than object data. Fits a DeleteObjects with 1,000 keys, or
-/// a list of 10,000 parts with checksums.
+/// Maximum size of a request body other than object data. Large enough for a DeleteObjects request
+/// with 1,000 keys, or a list of 10,000 parts with checksums.
 pub const XML_BYTES_MAX: u64 = 4 << 20;
 /// Subresources whose PUT body is an XML document.
 const XML_SUBRESOURCES: [&str; 16] = [
@@ -35,8 +35,8 @@ const XML_SUBRESOURCES: [&str; 16] = [
     "website",
 ];
 
-/// The tags of a CreateBucket request, saved as a standalone `Tagging` document because s3s drops
-/// them.
+/// The tags of a CreateBucket request, as a standalone `Tagging` document. They are saved here
+/// because s3s drops them.
 #[derive(Clone)]
 pub struct BucketTags(pub String);
 
@@ -66,7 +66,7 @@ pub fn has_xml_body(parts: &Parts) -> bool {
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
     // s3s hides the cause of a read failure, so report it as a signature mismatch. If the body
-    // failed for another reason, that error is recorded in `BodyState` and replaces this one.
+    // failed for another reason, the handler reports the error recorded in `BodyState` instead.
     let read_result = request.input.store_all_limited(max_bytes).await;
     let xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {

@@ -6,15 +6,14 @@
 //! - Other date formats are converted ([`dates`]).
 //! - XML documents that S3 parses more leniently are rewritten ([`xml`]).
 //! - In a copy source, `+` becomes a space ([`copy_source`]).
-//! - Headers stored with an object are hidden from s3s if they are non-ASCII or repeated.
+//! - Object metadata headers are hidden from s3s if they are non-ASCII or repeated.
 //!
 //! For an invalid `Range`, RFC 9110 (section 14.2) and S3 respond with the whole object.
 //!
 //! The signature may cover any of the values listed above, so they cannot be changed before it is
 //! verified. s3s first verifies the original request and routes it here. The request is then
 //! normalised, stripped of its signature, and passed back to s3s with the verified requester in its
-//! extensions. That identity cannot be forged, because nothing that a client sends reaches a
-//! request's extensions.
+//! extensions. The requester cannot be forged, because a client cannot set a request's extensions.
 
 mod copy_source;
 pub mod dates;
@@ -34,8 +33,8 @@ use tenfour_ops::attributes::RETAIN_UNTIL_HEADER;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
-/// Unlike the other headers that are stored with objects, this one is not hidden from s3s.
-/// [`dates`] normalises it instead.
+/// The only object metadata header that `unparsable_headers` never hides from s3s. [`dates`]
+/// normalises it instead.
 const EXPIRES_HEADER: &str = "expires";
 
 /// Returns the canonical spelling of a value, or `None` to leave the value unchanged. An empty
@@ -73,8 +72,8 @@ fn remove_if_empty(value: &str) -> Option<String> {
     value.is_empty().then(String::new)
 }
 
-/// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty,
-/// and dropping an empty copy source or RDMA header would make a PUT store an empty object.
+/// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty.
+/// Dropping an empty copy source or RDMA header would make a PUT store an empty object.
 pub fn keeps_empty_value(name: &str) -> bool {
     name.starts_with(USER_METADATA_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
@@ -116,8 +115,8 @@ struct PendingRewrites {
     has_xml_body: bool,
 }
 
-/// The headers after [`canonicalize_headers`], but before further rewriting for s3s. Headers stored
-/// with an object are taken from here.
+/// The headers after [`canonicalize_headers`], but before further rewriting for s3s. An object's
+/// metadata headers are taken from this copy.
 #[derive(Clone)]
 struct CanonicalHeaders(HeaderMap);
 
@@ -212,8 +211,8 @@ impl S3Route for NormalizingRoute {
                 reason.to_owned(),
             ))
         };
-        let signer = request.credentials.as_ref();
-        let requester = signer.map(|credentials| {
+        let signer_credentials = request.credentials.as_ref();
+        let requester = signer_credentials.map(|credentials| {
             Requester::new(&credentials.access_key, credentials.secret_key.expose())
         });
         let requester = requester.unwrap_or_else(Requester::anonymous);
@@ -248,6 +247,7 @@ impl S3Route for NormalizingRoute {
     }
 }
 
+/// Applies `rewrites`, and removes the `Authorization` header.
 fn apply_header_rewrites(
     mut headers: HeaderMap,
     rewrites: Vec<(HeaderName, Option<HeaderValue>)>,
@@ -262,8 +262,8 @@ fn apply_header_rewrites(
     headers
 }
 
-/// Returns the replacement for a query pair that s3s would reject. An empty string removes the
-/// pair.
+/// Returns the replacement for a `name=value` query pair that s3s would reject. An empty result
+/// means that the pair is removed.
 fn rewrite_parameter(pair: &str) -> Option<String> {
     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
     let (_, rewrite) = PARAMETER_REWRITES

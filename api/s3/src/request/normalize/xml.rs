@@ -1,10 +1,10 @@
 //! Parses request XML and rewrites it for s3s: strips namespace prefixes and attributes, and
 //! preserves text.
 //!
-//! The parser is lenient where the meaning is unambiguous. It accepts characters that XML 1.0
-//! excludes, raw or as references, because keys contain them and clients send them. It also accepts
-//! a byte order mark, UTF-16, and whitespace around numbers, booleans and ETags. Anything ambiguous
-//! is rejected.
+//! The parser is lenient where the meaning is unambiguous. Object keys may contain characters that
+//! XML 1.0 excludes, so the parser accepts those characters, both raw and as character references.
+//! It also accepts a byte order mark, UTF-16, and whitespace around numbers, booleans and ETags.
+//! Anything ambiguous is rejected.
 
 use super::dates;
 use crate::errors::{self, Rejection};
@@ -80,8 +80,8 @@ fn malformed_xml_error(reason: impl Display) -> Rejection {
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
 fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     let decode_utf16 = |rest: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        let (pairs, remainder) = rest.as_chunks::<2>();
-        let code_units: Vec<u16> = pairs.iter().map(|pair| to_code_unit(*pair)).collect();
+        let (byte_pairs, remainder) = rest.as_chunks::<2>();
+        let code_units: Vec<u16> = byte_pairs.iter().map(|pair| to_code_unit(*pair)).collect();
         String::from_utf16(&code_units)
             .ok()
             .filter(|_| remainder.is_empty())
@@ -130,7 +130,7 @@ impl DocumentWriter {
             ));
         }
         self.flush_pending_text()?;
-        self.write(Event::Start(BytesStart::new(element_name(
+        self.write(Event::Start(BytesStart::new(normalize_element_name(
             tag.local_name().as_ref(),
             self.depth == 0,
         )?)))?;
@@ -139,7 +139,7 @@ impl DocumentWriter {
     }
 
     fn close(&mut self, tag: &[u8]) -> Result<(), Rejection> {
-        let name = element_name(tag, self.depth == 1)?;
+        let name = normalize_element_name(tag, self.depth == 1)?;
         unsupported::check_element(&name, &self.pending_text)?;
         if self.is_leaf {
             self.pending_text = normalize_value(&name, std::mem::take(&mut self.pending_text))?;
@@ -191,7 +191,7 @@ impl DocumentWriter {
 }
 
 /// Validates an element name, and maps legacy root names to those that s3s expects.
-fn element_name(local_name: &[u8], is_root: bool) -> Result<String, Rejection> {
+fn normalize_element_name(local_name: &[u8], is_root: bool) -> Result<String, Rejection> {
     let name = std::str::from_utf8(local_name).map_err(malformed_xml_error)?;
     if name.is_empty()
         || !name
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn all_text_encodings_are_decoded() {
+    fn entities_cdata_and_line_endings_are_decoded() {
         for (input, key) in [
             ("a&amp;b", "a&amp;b"),
             ("a&#38;b", "a&amp;b"),

@@ -1,5 +1,6 @@
-//! The body of a bundle's response: collects the archive into chunks, compresses them, and passes
-//! them to the connection. At most three chunks are in memory.
+//! The response body of a bundle request (`POST ?bundle`, which returns many objects as one tar
+//! archive). Splits the archive into chunks, compresses them, and passes them to the connection. At
+//! most three chunks are in memory.
 
 use super::request::Compression;
 use bytes::Bytes;
@@ -24,16 +25,16 @@ pub(super) struct Totals {
     pub(super) skipped_count: usize,
 }
 
-/// Dropping an output without [`Output::finish`] fails the response.
+/// Writes the response body. If it is dropped before [`Output::finish`], the response is aborted.
 pub(super) struct Output {
     chunk: Vec<u8>,
     compressor: Option<Compressor>,
-    frames: mpsc::Sender<Frame<Bytes>>,
+    frame_sender: mpsc::Sender<Frame<Bytes>>,
 }
 
 enum Compressor {
     Gzip(Box<GzEncoder<Vec<u8>>>),
-    /// Each chunk becomes a frame of its own.
+    /// Each chunk becomes a separate Zstandard frame.
     Zstd,
 }
 
@@ -65,13 +66,18 @@ impl Output {
             }
             Compression::Zstd => ("application/zstd", Some(Compressor::Zstd)),
         };
-        let (frames, receiver) = mpsc::channel::<Frame<Bytes>>(1);
+        let (frame_sender, receiver) = mpsc::channel::<Frame<Bytes>>(1);
         let stream = futures::stream::unfold(Some(receiver), |receiver| async move {
             let mut receiver = receiver?;
             Some(match receiver.recv().await {
                 Some(frame) if frame.is_data() => (Ok(frame), Some(receiver)),
                 Some(trailers) => (Ok(trailers), None),
-                None => (Err(io::Error::other("the bundle is incomplete")), None),
+                None => (
+                    Err(io::Error::other(
+                        "the bundle was aborted before the archive was complete",
+                    )),
+                    None,
+                ),
             })
         });
         let headers = HeaderMap::from_iter([
@@ -82,20 +88,21 @@ impl Output {
         let output = Self {
             chunk: Vec::with_capacity(CHUNK_BYTES),
             compressor,
-            frames,
+            frame_sender,
         };
         (output, S3Response::with_headers(body, headers))
     }
 
-    /// Fails if the client has disconnected.
+    /// Appends `data` to the archive. Fails if the client has disconnected.
     pub(super) async fn write(&mut self, mut data: &[u8]) -> io::Result<()> {
         while !data.is_empty() {
             if self.chunk.len() == CHUNK_BYTES {
                 self.send_chunk(false).await?;
                 self.chunk.reserve_exact(CHUNK_BYTES);
             }
-            let (head, rest) = data.split_at(data.len().min(CHUNK_BYTES - self.chunk.len()));
-            self.chunk.extend_from_slice(head);
+            let (fitting_data, rest) =
+                data.split_at(data.len().min(CHUNK_BYTES - self.chunk.len()));
+            self.chunk.extend_from_slice(fitting_data);
             data = rest;
         }
         Ok(())
@@ -103,20 +110,21 @@ impl Output {
 
     pub(super) async fn finish(mut self, totals: &Totals) -> io::Result<()> {
         self.send_chunk(true).await?;
-        let names = TRAILER_NAMES.split(", ").map(HeaderName::from_static);
-        let values: [HeaderValue; 3] = [
+        let trailer_names = TRAILER_NAMES.split(", ").map(HeaderName::from_static);
+        let trailer_values: [HeaderValue; 3] = [
             totals.object_count.into(),
             totals.object_bytes.into(),
             totals.skipped_count.into(),
         ];
-        let trailers = names.zip(values).collect();
+        let trailers = trailer_names.zip(trailer_values).collect();
         self.send(Frame::trailers(trailers)).await
     }
 
     async fn send_chunk(&mut self, is_last: bool) -> io::Result<()> {
         let mut chunk = std::mem::take(&mut self.chunk);
         if let Some(mut compressor) = self.compressor.take() {
-            // Compressing a chunk takes milliseconds, which would delay other requests.
+            // Compress on a blocking thread. A chunk takes milliseconds, which would delay other
+            // requests on this runtime thread.
             let compress = move || (compressor.compress(&chunk, is_last), compressor);
             let (result, compressor) = tokio::task::spawn_blocking(compress).await?;
             (chunk, self.compressor) = (result?, Some(compressor));
@@ -125,7 +133,7 @@ impl Output {
     }
 
     async fn send(&mut self, frame: Frame<Bytes>) -> io::Result<()> {
-        let result = self.frames.send(frame).await;
+        let result = self.frame_sender.send(frame).await;
         result.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }

@@ -1,4 +1,4 @@
-//! The headers and the body of a bundle request.
+//! Parses the headers and the key list of a bundle request (`POST ?bundle`).
 
 use crate::errors::{Rejection, not_implemented};
 use crate::request::headers::{joined_values, reject_unsupported};
@@ -48,27 +48,34 @@ impl Options {
             .map(hyper::header::HeaderName::as_str)
             .find(is_unsupported)
         {
-            return Err(not_implemented(&format!("The header {name} on a bundle")));
+            return Err(not_implemented(&format!(
+                "The header {name} on a bundle request"
+            )));
         }
-        let invalid = |name: &str, values: &str| {
+        let invalid_header_error = |name: &str, allowed_values: &str| {
             Rejection::new(
                 "InvalidArgument",
-                format!("The header {name} must be {values}."),
+                format!("The header {name} must be {allowed_values}."),
             )
         };
         if joined_values(headers, FORMAT_HEADER).as_deref() != Some("tar") {
-            return Err(invalid(FORMAT_HEADER, "tar"));
+            return Err(invalid_header_error(FORMAT_HEADER, "tar"));
         }
         let on_error = match joined_values(headers, ON_ERROR_HEADER).as_deref() {
             None | Some("skip") => OnError::Skip,
             Some("fail") => OnError::Fail,
-            Some(_) => return Err(invalid(ON_ERROR_HEADER, "skip or fail")),
+            Some(_) => return Err(invalid_header_error(ON_ERROR_HEADER, "skip or fail")),
         };
         let compression = match joined_values(headers, COMPRESSION_HEADER).as_deref() {
             None | Some("none") => Compression::None,
             Some("gzip") => Compression::Gzip,
             Some("zstd") => Compression::Zstd,
-            Some(_) => return Err(invalid(COMPRESSION_HEADER, "none, gzip or zstd")),
+            Some(_) => {
+                return Err(invalid_header_error(
+                    COMPRESSION_HEADER,
+                    "none, gzip or zstd",
+                ));
+            }
         };
         Ok(Self {
             on_error,
@@ -80,12 +87,15 @@ impl Options {
 /// Parses `{"keys": [...]}` or `<Bundle><Object><Key>...`.
 pub(super) fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
     let keys = if body.trim_ascii_start().starts_with(b"<") {
-        parse_xml(body).ok_or_else(|| "the XML is not a Bundle of Objects with Keys".to_owned())
+        parse_xml(body).ok_or_else(|| {
+            "the XML does not have the form <Bundle><Object><Key>...</Key></Object></Bundle>"
+                .to_owned()
+        })
     } else {
         let document = serde_json::from_slice::<JsonDocument>(body);
         document.map(|document| document.keys).map_err(|error| {
             format!(
-                "the JSON is not an object with a list of keys, at line {}, column {}",
+                "the JSON is not an object with only a 'keys' array of strings (line {}, column {})",
                 error.line(),
                 error.column()
             )
@@ -97,7 +107,8 @@ pub(super) fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
         _ => Err("it has too many keys".to_owned()),
     });
     keys.map_err(|reason| {
-        let message = format!("The body of a bundle must list 1 to {KEYS_MAX} keys, but {reason}.");
+        let message =
+            format!("The body of a bundle request must list 1 to {KEYS_MAX} keys, but {reason}.");
         Rejection::new("InvalidArgument", message)
     })
 }
@@ -105,12 +116,15 @@ pub(super) fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct JsonDocument {
-    #[serde(deserialize_with = "first_keys")]
+    #[serde(deserialize_with = "deserialize_bounded_keys")]
     keys: Vec<String>,
 }
 
-/// Keeps at most one key too many, since a key takes more memory than its text.
-fn first_keys<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+/// Deserializes at most `KEYS_MAX + 1` keys, which is enough to detect an oversized list. The rest
+/// are dropped, because a parsed key takes more memory than its JSON text.
+fn deserialize_bounded_keys<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<String>, D::Error> {
     struct KeysVisitor;
     impl<'de> Visitor<'de> for KeysVisitor {
         type Value = Vec<String>;
@@ -175,15 +189,17 @@ mod tests {
 
     #[test]
     fn malformed_and_oversized_lists_are_rejected() {
-        let list = |count| serde_json::json!({ "keys": vec!["k"; count] }).to_string();
+        let json_with_keys = |count| serde_json::json!({ "keys": vec!["k"; count] }).to_string();
         assert_eq!(
-            parse_keys(list(KEYS_MAX).as_bytes()).unwrap().len(),
+            parse_keys(json_with_keys(KEYS_MAX).as_bytes())
+                .unwrap()
+                .len(),
             KEYS_MAX
         );
         for body in [
             "",
-            &list(0),
-            &list(KEYS_MAX + 1),
+            &json_with_keys(0),
+            &json_with_keys(KEYS_MAX + 1),
             r#"{"keys": [1]}"#,
             r#"{"keys": ["a"], "versions": ["1"]}"#,
             "<Bundle><Object><Key>a</Key><VersionId>1</VersionId></Object></Bundle>",

@@ -1,27 +1,28 @@
 //! Writes the headers of a POSIX (pax) tar archive whose members are all regular files.
 //!
-//! Invariant: no member's name leaves the directory into which the archive is extracted, and different
-//! keys get different names.
+//! Invariant: no member's path escapes the extraction directory, and different keys get different
+//! paths.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
 const BLOCK_BYTES: usize = 512;
 pub(super) const END_OF_ARCHIVE: [u8; 2 * BLOCK_BYTES] = [0; _];
-/// The last member, which lists the keys that were skipped.
+/// Name of the last member, which lists the keys that were skipped.
 pub(super) const ERRORS_MEMBER: &str = "__bundle_errors.json";
 const RESERVED_PREFIX: &str = "__bundle_";
-/// The directory of the keys that are not safe as paths.
+/// The archive directory for objects whose keys are not safe as paths.
 const ESCAPED_DIRECTORY: &str = "__bundle_escaped/";
 const NAME_BYTES_MAX: usize = 100;
 /// The largest number in a field of 11 octal digits.
-const NUMBER_MAX: u64 = (1 << 33) - 1;
-const REGULAR_FILE: u8 = b'0';
-const PAX_HEADER: u8 = b'x';
+const OCTAL_FIELD_MAX: u64 = (1 << 33) - 1;
+const TYPE_REGULAR_FILE: u8 = b'0';
+const TYPE_PAX_HEADER: u8 = b'x';
 
-/// Returns the key itself, unless it is absolute, has a `.` or `..` segment, would be taken for a
-/// directory or for one of the bundle's own members, or has a backslash or a control character. Such a
-/// key is percent-encoded into a single file name.
+/// Returns the member name for `key`, which is normally the key itself. An unsafe key is
+/// percent-encoded into one file name in `ESCAPED_DIRECTORY`. A key is unsafe if it starts or ends
+/// with `/`, starts with `RESERVED_PREFIX`, has a `.` or `..` segment, or contains a backslash or a
+/// control character.
 pub(super) fn member_name(key: &str) -> Cow<'_, str> {
     let is_unsafe = key.starts_with('/')
         || key.ends_with('/')
@@ -45,41 +46,42 @@ pub(super) fn member_name(key: &str) -> Cow<'_, str> {
 /// Returns the blocks that precede a member's data.
 pub(super) fn header(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
     let fits_name_field = name.len() <= NAME_BYTES_MAX && name.is_ascii();
-    let mut records = String::new();
+    let mut pax_records = String::new();
     if !fits_name_field {
-        records += &pax_record("path", name);
+        pax_records += &pax_record("path", name);
     }
-    if size > NUMBER_MAX {
-        records += &pax_record("size", &size.to_string());
+    if size > OCTAL_FIELD_MAX {
+        pax_records += &pax_record("size", &size.to_string());
     }
     let mut blocks = Vec::with_capacity(BLOCK_BYTES);
-    if !records.is_empty() {
-        let records_size = records.len() as u64;
-        blocks.extend(ustar_block("PaxHeader", records_size, 0, PAX_HEADER));
-        blocks.extend_from_slice(records.as_bytes());
+    if !pax_records.is_empty() {
+        let records_size = pax_records.len() as u64;
+        blocks.extend(ustar_block("PaxHeader", records_size, 0, TYPE_PAX_HEADER));
+        blocks.extend_from_slice(pax_records.as_bytes());
         blocks.extend_from_slice(padding(records_size));
     }
     // A truncated name could end in `/..`, so readers without pax support get a placeholder.
-    let short_name = if fits_name_field {
+    let ustar_name = if fits_name_field {
         name
     } else {
         "__bundle_long_name"
     };
     blocks.extend(ustar_block(
-        short_name,
+        ustar_name,
         size,
         modified_ms / 1000,
-        REGULAR_FILE,
+        TYPE_REGULAR_FILE,
     ));
     blocks
 }
 
-/// Returns the bytes that follow a member's data.
+/// Returns the zeros that pad `size` bytes of member data to a whole block.
 pub(super) fn padding(size: u64) -> &'static [u8] {
     &END_OF_ARCHIVE[..(size.next_multiple_of(BLOCK_BYTES as u64) - size) as usize]
 }
 
-/// A record starts with its own length, including the digits of that length.
+/// Formats a pax record. A record starts with its total length, which includes the digits of the
+/// length itself.
 fn pax_record(keyword: &str, value: &str) -> String {
     let text = format!(" {keyword}={value}\n");
     let digit_count = |number: usize| number.ilog10() as usize + 1;
@@ -87,15 +89,15 @@ fn pax_record(keyword: &str, value: &str) -> String {
     format!("{length}{text}")
 }
 
-fn ustar_block(name: &str, size: u64, modified_s: u64, kind: u8) -> [u8; BLOCK_BYTES] {
+fn ustar_block(name: &str, size: u64, modified_s: u64, type_flag: u8) -> [u8; BLOCK_BYTES] {
     let mut block = [0; BLOCK_BYTES];
-    let (size, modified_s) = (size.min(NUMBER_MAX), modified_s.min(NUMBER_MAX));
+    let (size, modified_s) = (size.min(OCTAL_FIELD_MAX), modified_s.min(OCTAL_FIELD_MAX));
     // Mode, owner, group, size, time, and spaces in place of the checksum.
-    let numbers =
+    let numeric_fields =
         format!("0000644\x000000000\x000000000\0{size:011o}\0{modified_s:011o}\0        ");
     block[..name.len()].copy_from_slice(name.as_bytes());
-    block[100..156].copy_from_slice(numbers.as_bytes());
-    block[156] = kind;
+    block[100..156].copy_from_slice(numeric_fields.as_bytes());
+    block[156] = type_flag;
     block[257..265].copy_from_slice(b"ustar\x0000");
     let checksum: u32 = block.iter().copied().map(u32::from).sum();
     block[148..155].copy_from_slice(format!("{checksum:06o}\0").as_bytes());
