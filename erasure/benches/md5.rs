@@ -1,5 +1,5 @@
-//! Compares multi-stream MD5 with hashing the streams sequentially (with the `md-5` crate and our
-//! single-stream code). Measurements are interleaved in one process on the same buffers, and
+//! Compares multi-stream MD5 with two ways of hashing the streams sequentially: the `md-5` crate,
+//! and our single-stream code. Measurements are interleaved in one process on the same buffers, and
 //! reported as aggregate GB/s.
 //!
 //! Run with `cargo bench -p tenfour-erasure --bench md5`. The ratios are more reliable than the
@@ -8,7 +8,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use md5::{Digest as _, Md5 as Reference};
+use md5::{Digest as _, Md5 as ReferenceMd5};
 use tenfour_erasure::{Md5, Md5Lanes};
 
 const ROUNDS: usize = 9;
@@ -19,7 +19,7 @@ const UPDATE_BYTES: usize = 64 << 10;
 const COLD_BYTES: usize = 192 << 20;
 const STREAM_COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
 
-fn measure(streams: &[&[u8]], mut hash_chunks: impl FnMut(&[&[u8]])) -> f64 {
+fn measure_gb_per_s(streams: &[&[u8]], mut hash_chunks: impl FnMut(&[&[u8]])) -> f64 {
     let (mut hashed_bytes, mut offset) = (0_usize, 0);
     let start = Instant::now();
     while start.elapsed() < MEASURE_DURATION {
@@ -58,17 +58,17 @@ fn main() {
     kernels
         .iter()
         .for_each(|kernel| print!("{:>16}", kernel.name()));
-    println!("   (GB/s of all streams, ratio to md-5)");
+    println!("   (total GB/s of all streams, and speedup over the md-5 crate)");
     for stream_count in STREAM_COUNTS {
-        let stride = COLD_BYTES / stream_count;
-        for (residency, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride)] {
+        let stride_bytes = COLD_BYTES / stream_count;
+        for (residency, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride_bytes)] {
             let streams: Vec<&[u8]> = (0..stream_count)
-                .map(|stream| &memory[stream * stride..stream * stride + stream_bytes])
+                .map(|stream| &memory[stream * stride_bytes..stream * stride_bytes + stream_bytes])
                 .collect();
             let mut samples = vec![Vec::new(); 2 + kernels.len()];
             for _ in 0..ROUNDS {
-                let mut reference_hashers = vec![Reference::new(); stream_count];
-                samples[0].push(measure(&streams, |chunks| {
+                let mut reference_hashers = vec![ReferenceMd5::new(); stream_count];
+                samples[0].push(measure_gb_per_s(&streams, |chunks| {
                     reference_hashers
                         .iter_mut()
                         .zip(chunks)
@@ -76,7 +76,7 @@ fn main() {
                 }));
                 black_box(&reference_hashers);
                 let mut sequential_hashers = vec![Md5::new(); stream_count];
-                samples[1].push(measure(&streams, |chunks| {
+                samples[1].push(measure_gb_per_s(&streams, |chunks| {
                     sequential_hashers
                         .iter_mut()
                         .zip(chunks)
@@ -84,12 +84,12 @@ fn main() {
                 }));
                 for (kernel, samples) in kernels.iter().zip(&mut samples[2..]) {
                     let mut parallel_hashers = sequential_hashers.clone();
-                    samples.push(measure(&streams, |chunks| {
-                        let mut jobs: Vec<_> = parallel_hashers
+                    samples.push(measure_gb_per_s(&streams, |chunks| {
+                        let mut streams_to_update: Vec<_> = parallel_hashers
                             .iter_mut()
                             .zip(chunks.iter().copied())
                             .collect();
-                        kernel.update(&mut jobs);
+                        kernel.update(&mut streams_to_update);
                     }));
                     black_box(&parallel_hashers);
                 }

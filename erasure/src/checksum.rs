@@ -45,11 +45,11 @@ const fn multiply_polynomials(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// Table of `x^(8 · digit · 16^place)`, indexed by place and digit. With this table, `shift_factor`
-/// needs one multiplication per hexadecimal digit of the length.
+/// Table of `x^(8 · digit · 16^place)`, indexed by a hexadecimal digit's place and value. With this
+/// table, `shift_factor` needs one multiplication per hexadecimal digit of the length.
 static SHIFT_FACTORS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
-    // `x^(8 · 16^place)`, starting with x^8.
+    // `base` is `x^(8 · 16^place)`, which starts as x^8.
     let mut base = 1 << (63 - 8);
     let mut place = 0;
     while place < powers.len() {
@@ -64,8 +64,8 @@ static SHIFT_FACTORS: [[u64; 16]; 16] = {
     powers
 };
 
-/// Returns `x^(8 · bytes)`. Multiplying a CRC by this factor shifts it past `bytes` further bytes
-/// of data, as needed to combine two CRCs.
+/// Returns `x^(8 · bytes)`. To combine two CRCs, the first is multiplied by this factor, where
+/// `bytes` is the length of the second byte string.
 const fn shift_factor(bytes: u64) -> u64 {
     let mut factor = SHIFT_FACTORS[0][(bytes & 15) as usize];
     let mut place = 1;
@@ -90,8 +90,8 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
     sums
 }
 
-/// Verifies `bytes`, which start at block `first_block` of a payload, against that payload's block
-/// checksums. `bytes` must consist of whole blocks
+/// Verifies part of a payload against the payload's block checksums, `sums`. `bytes` starts at
+/// block `first_block`. `bytes` must consist of whole blocks
 /// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)), because a partial block fails the
 /// check. Only the payload's last block may be shorter.
 pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
@@ -141,8 +141,8 @@ pub struct TooManyBlocks {
     pub blocks: usize,
 }
 
-/// The CRCs of a shard's blocks, in order. Holds up to `CRC_BLOCKS_MAX` without allocating, and
-/// dereferences to a slice.
+/// The CRCs of a shard's blocks, in order. Holds up to `CRC_BLOCKS_MAX` CRCs without allocating,
+/// and dereferences to a slice.
 #[derive(Clone)]
 pub struct BlockSums {
     sums: [u64; CRC_BLOCKS_MAX],
@@ -168,10 +168,10 @@ impl BlockSums {
     /// Appends the next block's checksum. Returns false, without changing anything, if the list is
     /// full.
     pub fn push(&mut self, sum: u64) -> bool {
-        let Some(slot) = self.sums.get_mut(self.len) else {
+        let Some(free_entry) = self.sums.get_mut(self.len) else {
             return false;
         };
-        *slot = sum;
+        *free_entry = sum;
         self.len += 1;
         true
     }

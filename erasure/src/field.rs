@@ -1,7 +1,7 @@
 //! GF(2^8) with the polynomial 0x11d, its tables, and the parity matrix of the 10+4 code.
 //!
-//! All tables are computed from the polynomial at compile time. This module is not optimized; the
-//! kernels are.
+//! All tables are computed from the polynomial at compile time. The arithmetic here is not
+//! optimized, because bulk data is processed by the kernels.
 //!
 //! Invariant: [`PARITY_MATRIX`] is the matrix that `reed-solomon-erasure` and klauspost/reedsolomon
 //! use for 10+4. The matrix is part of the on-disk format, and a test compares it with that of
@@ -24,15 +24,15 @@ pub const PARITY_MATRIX: [[u8; DATA_SHARDS]; PARITY_SHARDS] = [
 /// Multiplies by shifting and reducing.
 const fn multiply_naive(a: u8, b: u8) -> u8 {
     let mut product = 0;
-    let mut power = a as u16;
+    let mut shifted_a = a as u16;
     let mut bits = b;
     while bits != 0 {
         if bits & 1 != 0 {
-            product ^= power;
+            product ^= shifted_a;
         }
-        power <<= 1;
-        if power & 0x100 != 0 {
-            power ^= POLYNOMIAL;
+        shifted_a <<= 1;
+        if shifted_a & 0x100 != 0 {
+            shifted_a ^= POLYNOMIAL;
         }
         bits >>= 1;
     }
@@ -42,14 +42,14 @@ const fn multiply_naive(a: u8, b: u8) -> u8 {
 /// Exponential and logarithm tables for the generator 2.
 ///
 /// These tables occupy only a dozen cache lines. A full product table would save a step per
-/// multiplication. However, encoding a stripe would evict such a table from the L1 cache, so the
-/// hundreds of lookups that plan a reconstruction would miss.
+/// multiplication. However, encoding a stripe would evict such a large table from the L1 cache.
+/// Planning a reconstruction takes hundreds of lookups, which would then miss the cache.
 static POWER_TABLES: PowerTables = build_power_tables();
 
 struct PowerTables {
     /// The powers of the generator. The sequence is stored twice, so that the sum of two exponents
     /// can be used as an index without reduction.
-    values: [u8; 2 * MULTIPLICATIVE_ORDER],
+    powers: [u8; 2 * MULTIPLICATIVE_ORDER],
     exponents: [u8; 256],
 }
 
@@ -58,13 +58,13 @@ const MULTIPLICATIVE_ORDER: usize = 255;
 
 const fn build_power_tables() -> PowerTables {
     let mut tables = PowerTables {
-        values: [0; 2 * MULTIPLICATIVE_ORDER],
+        powers: [0; 2 * MULTIPLICATIVE_ORDER],
         exponents: [0; 256],
     };
     let (mut value, mut exponent) = (1, 0);
     while exponent < MULTIPLICATIVE_ORDER {
-        tables.values[exponent] = value;
-        tables.values[exponent + MULTIPLICATIVE_ORDER] = value;
+        tables.powers[exponent] = value;
+        tables.powers[exponent + MULTIPLICATIVE_ORDER] = value;
         tables.exponents[value as usize] = exponent as u8;
         value = multiply_naive(value, 2);
         exponent += 1;
@@ -76,12 +76,12 @@ fn exponent(a: u8) -> usize {
     usize::from(POWER_TABLES.exponents[usize::from(a)])
 }
 
-/// `a · b`.
+/// Returns `a · b`.
 pub(crate) fn multiply(a: u8, b: u8) -> u8 {
     if a == 0 || b == 0 {
         0
     } else {
-        POWER_TABLES.values[exponent(a) + exponent(b)]
+        POWER_TABLES.powers[exponent(a) + exponent(b)]
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn invert(a: u8) -> u8 {
     if a == 0 {
         0
     } else {
-        POWER_TABLES.values[MULTIPLICATIVE_ORDER - exponent(a)]
+        POWER_TABLES.powers[MULTIPLICATIVE_ORDER - exponent(a)]
     }
 }
 
@@ -117,7 +117,7 @@ pub(crate) static NIBBLE_TABLES: [[[u8; 16]; 2]; 256] = {
     tables
 };
 
-/// Returns multiplication by `constant` as the 8×8 bit matrix for `gf2p8affineqb`: byte `7 - i`
+/// Returns the 8×8 bit matrix with which `gf2p8affineqb` multiplies by `constant`. Byte `7 - i`
 /// selects the operand bits that form bit `i` of the product.
 #[cfg(any(target_arch = "x86_64", test))]
 const fn bit_matrix(constant: u8) -> u64 {

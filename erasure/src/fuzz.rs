@@ -2,8 +2,9 @@
 //! runs it on the inputs in `fuzz/corpus`.
 //!
 //! The input selects the lost and the requested shards, the shard length, and the buffers'
-//! misalignment. Every codec on this machine must either reconstruct the data, or return the same
-//! error as the reference without writing anything. No codec may write outside its buffers.
+//! misalignment. Every codec on this machine must either reconstruct the data or return the same
+//! error as the reference. After an error, the output buffers must be unchanged. No codec may write
+//! outside its buffers.
 
 use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_blocks, verify_blocks};
 
@@ -20,7 +21,7 @@ struct Case {
     /// Shard indices in request order; may be invalid.
     requested_indices: Vec<usize>,
     shard_bytes: usize,
-    /// A shard that is longer than the others: its index and its extra bytes.
+    /// The index of a shard that is longer than the others, and its number of extra bytes.
     oversized_shard: Option<(usize, usize)>,
     input_misalignment: usize,
     output_misalignment: usize,
@@ -117,7 +118,7 @@ impl Case {
 /// the parity is not computed.
 fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
     let shard_bytes = case.shard_bytes;
-    let byte_at = |index: usize, offset: usize| {
+    let shard_byte_at = |index: usize, offset: usize| {
         let seed_byte = seed_bytes
             .get((index * 31 + offset) % seed_bytes.len().max(1))
             .copied()
@@ -128,7 +129,7 @@ fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
     };
     let mut shards: [Vec<u8>; 14] = std::array::from_fn(|index| {
         (0..shard_bytes)
-            .map(|offset| byte_at(index, offset))
+            .map(|offset| shard_byte_at(index, offset))
             .collect()
     });
     let (data, parity) = shards.split_at_mut(10);
@@ -136,18 +137,18 @@ fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
         .into_iter()
         .map(|codec| (codec.name(), encode(&*codec, data)))
         .collect();
-    if let Some((_, first_result)) = results.first() {
+    if let Some((_, first_codec_result)) = results.first() {
         results.iter().for_each(|(name, result)| {
             assert_eq!(
-                result, first_result,
+                result, first_codec_result,
                 "codec {name} computed different parity than the first codec"
             );
         });
         assert_eq!(
-            first_result.is_ok(),
+            first_codec_result.is_ok(),
             shard_bytes > 0 && shard_bytes.is_multiple_of(UNIT_BYTES)
         );
-        if let Ok(first_parity) = first_result {
+        if let Ok(first_parity) = first_codec_result {
             parity
                 .iter_mut()
                 .zip(first_parity)
@@ -198,10 +199,14 @@ fn run_case(
             .filter(|_| case.is_present(index))
             .and_then(|input| input.get(case.input_misalignment..))
     });
-    let new_buffer = |index: &usize| {
+    let new_output_buffer = |index: &usize| {
         vec![CANARY; case.output_misalignment + case.shard_len(*index) + UNIT_BYTES]
     };
-    let mut buffers: Vec<Vec<u8>> = case.requested_indices.iter().map(new_buffer).collect();
+    let mut buffers: Vec<Vec<u8>> = case
+        .requested_indices
+        .iter()
+        .map(new_output_buffer)
+        .collect();
     let mut rebuild_buffers: Vec<(usize, &mut [u8])> = Vec::new();
     for (index, buffer) in case.requested_indices.iter().zip(&mut buffers) {
         let (_, output) = buffer.split_at_mut(case.output_misalignment);
@@ -239,8 +244,8 @@ mod tests {
     use super::*;
 
     /// Builds a fuzz input in which the shards in `lost_indices` are both missing and requested.
-    /// Each shard is `units` times `UNIT_BYTES` long.
-    fn case(lost_indices: &[u8], units: u8, misalignment: u8) -> Vec<u8> {
+    /// Each shard is `shard_unit_count` times `UNIT_BYTES` long.
+    fn case(lost_indices: &[u8], shard_unit_count: u8, misalignment: u8) -> Vec<u8> {
         let present_mask = lost_indices
             .iter()
             .fold((1_u16 << 14) - 1, |mask, index| mask & !(1 << index));
@@ -255,7 +260,7 @@ mod tests {
             requested_index(1),
             requested_index(2),
             requested_index(3),
-            units,
+            shard_unit_count,
             0,
             0,
             misalignment,

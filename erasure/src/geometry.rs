@@ -24,19 +24,20 @@ pub struct StripeGeometry {
     /// Payload size of each shard: an equal share of `data_bytes`, rounded up
     /// ([`Shape::shard_bytes`]).
     pub shard_bytes: usize,
-    /// The shards that are stored.
+    /// The number of data shards that the stripe stores.
     pub shape: Shape,
 }
 
 impl StripeGeometry {
-    /// Returns the geometry of a full stripe with `data_bytes` object bytes, or `None` if that is
-    /// zero or exceeds `STRIPE_DATA_BYTES_MAX`.
+    /// Returns the geometry of a 10+4 stripe with `data_bytes` object bytes, or `None` if
+    /// `data_bytes` is zero or exceeds `STRIPE_DATA_BYTES_MAX`.
     #[must_use]
     pub fn new(data_bytes: usize) -> Option<Self> {
         Self::with_shape(data_bytes, Shape::FULL)
     }
 
-    /// Like [`new`](Self::new), for a stripe of any shape, which limits `data_bytes`.
+    /// Like [`new`](Self::new), for a stripe of any shape. The shape determines the maximum of
+    /// `data_bytes`.
     #[must_use]
     pub fn with_shape(data_bytes: usize, shape: Shape) -> Option<Self> {
         (1..=shape.data_bytes_max())
@@ -62,8 +63,8 @@ impl StripeGeometry {
         })
     }
 
-    /// Returns the non-empty ranges of the data shards that hold `range` of the stripe's data, in
-    /// order. `range` is clamped to the end of the stripe.
+    /// Maps `range` of the stripe's data to ranges within the data shards. The results are
+    /// non-empty and in order. `range` is clamped to the end of the stripe.
     pub fn touched(&self, range: Range<usize>) -> impl Iterator<Item = ShardRange> + use<> {
         let geometry = *self;
         let end = range.end.min(self.data_bytes);
@@ -150,13 +151,13 @@ mod tests {
             let geometry = StripeGeometry::new(data_bytes).unwrap();
             prop_assert!(geometry.shard_bytes * DATA_SHARDS >= data_bytes);
             prop_assert!(geometry.shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES));
-            let [x, y] = ends.map(|end| end.index(data_bytes + 1));
-            let range = x.min(y)..x.max(y);
+            let [first_end, second_end] = ends.map(|end| end.index(data_bytes + 1));
+            let range = first_end.min(second_end)..first_end.max(second_end);
             let mut next_offset = range.start;
-            for part in geometry.touched(range.clone()) {
-                prop_assert!(!part.within.is_empty() && part.within.end <= geometry.shard_bytes);
-                prop_assert_eq!(part.shard * geometry.shard_bytes + part.within.start, next_offset);
-                next_offset += part.within.len();
+            for shard_range in geometry.touched(range.clone()) {
+                prop_assert!(!shard_range.within.is_empty() && shard_range.within.end <= geometry.shard_bytes);
+                prop_assert_eq!(shard_range.shard * geometry.shard_bytes + shard_range.within.start, next_offset);
+                next_offset += shard_range.within.len();
             }
             prop_assert_eq!(next_offset, range.end);
             let total_bytes: usize = (0..DATA_SHARDS).map(|shard| geometry.shard_data(shard).len()).sum();
@@ -166,8 +167,8 @@ mod tests {
         #[test]
         fn whole_blocks_cover_the_range(cache_lines in 1..1000_usize, ends in any::<[prop::sample::Index; 2]>()) {
             let shard_bytes = cache_lines * 64;
-            let [x, y] = ends.map(|end| end.index(shard_bytes + 1));
-            let range = x.min(y)..x.max(y);
+            let [first_end, second_end] = ends.map(|end| end.index(shard_bytes + 1));
+            let range = first_end.min(second_end)..first_end.max(second_end);
             let blocks = whole_blocks(range.clone(), shard_bytes);
             prop_assert!(blocks.start <= range.start && range.end <= blocks.end || range.is_empty());
             prop_assert!(blocks.start.is_multiple_of(CRC_BLOCK_BYTES) || blocks.is_empty());

@@ -18,7 +18,7 @@ pub(super) const ISA_L_AVX2_NAME: &str = "isa-l-avx2";
 pub(super) const MEMORY_BANDWIDTH_NAME: &str = "bound";
 
 /// Returns all baselines, starting with the reference. The memory bandwidth baselines all share one
-/// name, and only the fastest of them is reported.
+/// name, so that only the fastest of them is reported.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference_candidate()?)];
     if let Some(path) = &options.isa_l {
@@ -35,10 +35,10 @@ pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, Be
         }
     }
     #[cfg(target_arch = "x86_64")]
-    for traffic in crate::kernel::baselines::TrafficGenerator::all() {
+    for traffic_generator in crate::kernel::baselines::TrafficGenerator::all() {
         for non_temporal in [false, true] {
             candidates.push(Box::new(MemoryBandwidthBaseline {
-                traffic,
+                traffic_generator,
                 non_temporal,
                 plan: plan(Operation::Reconstruct1),
             }));
@@ -76,7 +76,10 @@ impl Candidate for ReferenceCandidate {
             Operation::Encode | Operation::EncodeAndSum => {
                 let (data, mut parity) = split(shards);
                 let result = self.0.encode_sep(&data, &mut parity);
-                debug_assert!(result.is_ok(), "the stripe is well formed");
+                debug_assert!(
+                    result.is_ok(),
+                    "the reference failed to encode a valid stripe"
+                );
             }
             Operation::Reconstruct1 | Operation::Reconstruct4 => {
                 let output_indices = operation.output_indices();
@@ -86,7 +89,10 @@ impl Candidate for ReferenceCandidate {
                     (&mut **shard, !output_indices.contains(&(index - 1)))
                 });
                 let result = self.0.reconstruct(&mut shards);
-                debug_assert!(result.is_ok(), "ten shards are present");
+                debug_assert!(
+                    result.is_ok(),
+                    "the reference failed to reconstruct from ten shards"
+                );
             }
         }
         if operation == Operation::EncodeAndSum {
@@ -158,7 +164,7 @@ impl Candidate for IsaLCandidate {
 /// operations overwrite the parity shards.
 #[cfg(target_arch = "x86_64")]
 struct MemoryBandwidthBaseline {
-    traffic: crate::kernel::baselines::TrafficGenerator,
+    traffic_generator: crate::kernel::baselines::TrafficGenerator,
     non_temporal: bool,
     plan: Plan,
 }
@@ -181,10 +187,12 @@ impl Candidate for MemoryBandwidthBaseline {
         if operation == Operation::Reconstruct1 {
             let (sources, mut outputs) =
                 sources_and_outputs(shards, &self.plan.sources, operation.output_indices());
-            self.traffic.run(&sources, &mut outputs, self.non_temporal);
+            self.traffic_generator
+                .run(&sources, &mut outputs, self.non_temporal);
         } else {
             let (data, mut parity) = split(shards);
-            self.traffic.run(&data, &mut parity, self.non_temporal);
+            self.traffic_generator
+                .run(&data, &mut parity, self.non_temporal);
         }
     }
 }

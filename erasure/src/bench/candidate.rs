@@ -13,7 +13,7 @@ use crate::kernel::{self, Kernel};
 use crate::plan::Plan;
 
 /// An implementation to benchmark. It computes an operation's output shards in place. The caller
-/// checks [`supports`](Candidate::supports) in advance, so that this check is not timed.
+/// checks [`supports`](Candidate::supports) before timing starts.
 pub(super) trait Candidate {
     fn name(&self) -> &str;
 
@@ -31,11 +31,11 @@ pub(super) trait Candidate {
 pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
     let mut candidates: Vec<Box<dyn Candidate>> = Vec::new();
     for kernel in kernel::all() {
-        candidates.push(Box::new(BuiltinCodec::new(Arc::new(KernelCodec::new(
+        candidates.push(Box::new(CodecCandidate::new(Arc::new(KernelCodec::new(
             kernel,
         )))));
     }
-    candidates.push(Box::new(MatrixProduct::new(kernel::best())));
+    candidates.push(Box::new(MatrixProductCandidate::new(kernel::best())));
     #[cfg(target_arch = "x86_64")]
     candidates.extend(
         kernel::baselines::Crc32cEncoder::detect()
@@ -52,7 +52,7 @@ pub(super) fn split<'a>(
     ([d0, d1, d2, d3, d4, d5, d6, d7, d8, d9], [p0, p1, p2, p3])
 }
 
-/// Splits a stripe into the ten shards that a plan reads and the shards to write.
+/// Splits a stripe into the ten source shards of a plan and the output shards.
 pub(super) fn sources_and_outputs<'a>(
     shards: &'a mut Shards<'_>,
     sources: &[usize; DATA_SHARDS],
@@ -79,13 +79,13 @@ pub(super) fn plan(operation: Operation) -> Plan {
     )
 }
 
-struct BuiltinCodec {
+struct CodecCandidate {
     name: String,
     codec: Arc<dyn Codec>,
     sums: [BlockSums; TOTAL_SHARDS],
 }
 
-impl BuiltinCodec {
+impl CodecCandidate {
     fn new(codec: Arc<dyn Codec>) -> Self {
         Self {
             name: format!("tenfour-{}", codec.name()),
@@ -94,8 +94,9 @@ impl BuiltinCodec {
         }
     }
 
-    /// Encodes and computes the block CRCs. Block CRCs are limited to shards of `SHARD_BYTES_MAX`
-    /// bytes, so longer shards are encoded as several stripes.
+    /// Encodes and computes the block CRCs, and returns whether that succeeded. Block CRCs are
+    /// limited to shards of `SHARD_BYTES_MAX` bytes, so longer shards are encoded as several
+    /// stripes.
     fn encode_with_checksums(&mut self, shards: &mut Shards<'_>) -> bool {
         let (data, mut parity) = split(shards);
         (0..data[0].len()).step_by(SHARD_BYTES_MAX).all(|start| {
@@ -111,11 +112,13 @@ impl BuiltinCodec {
     fn reconstruct(&self, output_indices: &[usize], shards: &mut Shards<'_>) -> bool {
         let mut present_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
         let mut outputs = Vec::with_capacity(output_indices.len());
-        for (index, (shard, slot)) in shards.iter_mut().zip(&mut present_shards).enumerate() {
+        for (index, (shard, present_shard)) in
+            shards.iter_mut().zip(&mut present_shards).enumerate()
+        {
             if output_indices.contains(&index) {
                 outputs.push((index, &mut **shard));
             } else {
-                *slot = Some(shard);
+                *present_shard = Some(shard);
             }
         }
         self.codec
@@ -124,7 +127,7 @@ impl BuiltinCodec {
     }
 }
 
-impl Candidate for BuiltinCodec {
+impl Candidate for CodecCandidate {
     fn name(&self) -> &str {
         &self.name
     }
@@ -148,21 +151,21 @@ impl Candidate for BuiltinCodec {
     }
 }
 
-/// Reconstructs four shards with a plain matrix product, which takes 40 multiplications. Serves as
-/// a comparison for the codec's method, which takes 26.
-struct MatrixProduct {
+/// Reconstructs four shards with a plain matrix product, which takes 40 multiplications. This is
+/// the baseline for the codec's syndrome decoding, which takes 26.
+struct MatrixProductCandidate {
     name: String,
     kernel: Box<dyn Kernel>,
 }
 
-impl MatrixProduct {
+impl MatrixProductCandidate {
     fn new(kernel: Box<dyn Kernel>) -> Self {
         let name = format!("tenfour-{}-matrix", kernel.name());
         Self { name, kernel }
     }
 }
 
-impl Candidate for MatrixProduct {
+impl Candidate for MatrixProductCandidate {
     fn name(&self) -> &str {
         &self.name
     }

@@ -7,10 +7,10 @@ use std::fs;
 pub fn machine() -> String {
     let read_file = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read_file("/proc/cpuinfo");
-    let model = cpuinfo
+    let cpu_model = cpuinfo
         .lines()
         .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    let model = model.map_or(std::env::consts::ARCH, |(_, name)| name);
+    let cpu_model = cpu_model.map_or(std::env::consts::ARCH, |(_, name)| name);
     let cache_size = |index: usize| {
         let size = read_file(&format!(
             "/sys/devices/system/cpu/cpu0/cache/index{index}/size"
@@ -23,15 +23,17 @@ pub fn machine() -> String {
     };
     let loadavg_text = read_file("/proc/loadavg");
     let load_average = loadavg_text.split(' ').next().unwrap_or("?");
-    let huge_page_setting = read_file("/sys/kernel/mm/transparent_hugepage/enabled");
-    let with_or_without = if huge_page_setting.is_empty() || huge_page_setting.contains("[never]") {
+    let transparent_huge_page_setting = read_file("/sys/kernel/mm/transparent_hugepage/enabled");
+    let with_or_without = if transparent_huge_page_setting.is_empty()
+        || transparent_huge_page_setting.contains("[never]")
+    {
         "without"
     } else {
         "with"
     };
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     format!(
-        "{model}, {core_count} cores, L1 {} L2 {} L3 {}, load {load_average}, {with_or_without} huge pages",
+        "{cpu_model}, {core_count} cores, L1 {} L2 {} L3 {}, load {load_average}, {with_or_without} huge pages",
         cache_size(0),
         cache_size(2),
         cache_size(3)

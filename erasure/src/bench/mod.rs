@@ -3,7 +3,7 @@
 //!
 //! All candidates run in one process on the same buffers, and take turns in every round. A reported
 //! ratio is the median of the per-round ratios. Ratios are therefore reliable even on a busy
-//! machine, but absolute rates only on an idle one.
+//! machine. Absolute rates are reliable only on an idle machine.
 //!
 //! Printing and file output are left to the caller. Invariant: every candidate's output is verified
 //! against `reed-solomon-erasure` before the candidate is timed.
@@ -32,7 +32,7 @@ pub struct Options {
     pub isa_l: Option<PathBuf>,
     /// Number of rounds. The median is reported.
     pub rounds: usize,
-    /// Minimum running time of each candidate in each round.
+    /// Minimum CPU time for which each candidate runs in each round.
     pub slice: Duration,
 }
 
@@ -93,9 +93,10 @@ impl Operation {
 /// Whether a stripe is in cache when it is processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Residency {
-    /// In cache, to the extent that the stripe fits: the same stripe is processed repeatedly.
+    /// The same stripe is processed repeatedly, so it stays in cache as far as it fits.
     Warm,
-    /// In main memory: the benchmark cycles through more stripes than the last-level cache holds.
+    /// The benchmark cycles through more stripes than the last-level cache holds, so each stripe
+    /// comes from main memory.
     Cold,
 }
 

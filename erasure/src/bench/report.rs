@@ -62,8 +62,8 @@ impl Row {
     }
 }
 
-/// A performance goal, and the throughput ratio measured for it. A goal applies only on processors
-/// that can run the goal's kernel.
+/// A performance goal, and the throughput ratio measured for it. A goal is evaluated only if the
+/// processor can run its kernel.
 #[derive(Debug, Clone)]
 pub(super) struct GoalResult {
     goal: &'static Goal,
@@ -79,7 +79,7 @@ struct Goal {
     min_ratio: f64,
 }
 
-const KIB_64: usize = 64 << 10;
+const SMALL_SHARD_BYTES: usize = 64 << 10;
 const MIB: usize = 1 << 20;
 
 #[rustfmt::skip]
@@ -88,13 +88,13 @@ static GOALS: [Goal; 7] = {
     use Residency::{Cold, Warm};
     const BEST_KERNEL: &str = "tenfour-gfni512";
     [
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 0.90 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 0.90 },
         Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BANDWIDTH_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
-        Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 5.0 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 5.0 },
         Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 2.8 },
         Goal { subject: (BEST_KERNEL, EncodeAndSum), baseline: (BEST_KERNEL, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.95 },
-        Goal { subject: (BEST_KERNEL, Reconstruct4), baseline: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: KIB_64, residency: Warm, min_ratio: 1.35 },
-        Goal { subject: ("tenfour-avx2", Encode), baseline: (ISA_L_AVX2_NAME, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 2.5 },
+        Goal { subject: (BEST_KERNEL, Reconstruct4), baseline: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 1.35 },
+        Goal { subject: ("tenfour-avx2", Encode), baseline: (ISA_L_AVX2_NAME, Encode), shard_bytes: SMALL_SHARD_BYTES, residency: Warm, min_ratio: 2.5 },
     ]
 };
 
@@ -118,20 +118,23 @@ pub(super) fn evaluate_goals(
 }
 
 impl fmt::Display for Report {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "{}", self.machine)?;
-        writeln!(out, "median GB/s of data (10 x shard size) on one core")?;
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(formatter, "{}", self.machine)?;
+        writeln!(
+            formatter,
+            "median GB/s of data (10 x shard size) on one core"
+        )?;
         for operation in Operation::ALL {
             let rows: Vec<&Row> = self
                 .rows
                 .iter()
                 .filter(|row| row.operation == operation)
                 .collect();
-            write_table(out, operation, &rows)?;
+            write_table(formatter, operation, &rows)?;
         }
         if !self.goal_results.is_empty() {
             writeln!(
-                out,
+                formatter,
                 "\n{:<66}{:>8}{:>10}",
                 "median ratio over all rounds", "ratio", "goal"
             )?;
@@ -148,19 +151,19 @@ impl fmt::Display for Report {
             } else {
                 baseline.0
             };
-            let text = format!(
+            let goal_label = format!(
                 "{} {}, {case_label}, vs {baseline_name}",
                 subject.0,
                 subject.1.name()
             );
             let missed_marker = if *ratio < goal.min_ratio {
-                "  missed"
+                "  goal missed"
             } else {
                 ""
             };
             writeln!(
-                out,
-                "{text:<66}{ratio:>8.2}{:>10.2}{missed_marker}",
+                formatter,
+                "{goal_label:<66}{ratio:>8.2}{:>10.2}{missed_marker}",
                 goal.min_ratio
             )?;
         }
@@ -170,7 +173,11 @@ impl fmt::Display for Report {
 
 /// Writes the table for one operation. It has a row per kernel and a column per shard size and
 /// residency, followed by rows with the first kernel's ratios to the baselines.
-fn write_table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> fmt::Result {
+fn write_table(
+    formatter: &mut fmt::Formatter<'_>,
+    operation: Operation,
+    rows: &[&Row],
+) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
     let mut kernels: Vec<&str> = Vec::new();
     for row in rows {
@@ -182,32 +189,34 @@ fn write_table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]
             kernels.push(&row.kernel);
         }
     }
-    write!(out, "\n{:<34}", operation.name())?;
+    write!(formatter, "\n{:<34}", operation.name())?;
     for (shard_bytes, residency) in &columns {
         write!(
-            out,
+            formatter,
             "{:>13}",
             format!("{} {}", format_size(*shard_bytes), residency.name())
         )?;
     }
-    writeln!(out)?;
+    writeln!(formatter)?;
     let find_row = |kernel: &str, column: &(usize, Residency)| {
         let mut rows = rows.iter().copied();
         rows.find(|row| row.kernel == kernel && (row.shard_bytes, row.residency) == *column)
     };
-    let mut write_line =
-        |name: &str, kernel: &str, cell_value: &dyn Fn(&Row) -> Option<f64>, precision: usize| {
-            write!(out, "  {name:<32}")?;
-            for column in &columns {
-                let value = find_row(kernel, column).and_then(cell_value);
-                write!(
-                    out,
-                    "{:>13}",
-                    value.map_or("-".to_owned(), |value| format!("{value:.precision$}"))
-                )?;
-            }
-            writeln!(out)
-        };
+    let mut write_line = |row_label: &str,
+                          kernel: &str,
+                          cell_value: &dyn Fn(&Row) -> Option<f64>,
+                          precision: usize| {
+        write!(formatter, "  {row_label:<32}")?;
+        for column in &columns {
+            let value = find_row(kernel, column).and_then(cell_value);
+            write!(
+                formatter,
+                "{:>13}",
+                value.map_or("-".to_owned(), |value| format!("{value:.precision$}"))
+            )?;
+        }
+        writeln!(formatter)
+    };
     for kernel in &kernels {
         write_line(kernel, kernel, &|row| Some(row.gb_per_s), 1)?;
     }

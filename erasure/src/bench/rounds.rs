@@ -14,15 +14,17 @@ use crate::bench::stripes::{Region, Shards};
 use crate::bench::{BenchError, Operation, Options, Residency};
 
 /// Largest shard size for which a stripe fits in the benchmark's memory region.
-const SHARD_BYTES_MAX: usize = 16 << 20;
-/// Bytes encoded between clock reads. One clock read takes as long as encoding 20 kB.
+const BENCH_SHARD_BYTES_MAX: usize = 16 << 20;
+/// Bytes encoded between clock reads. The clock is read rarely, because one read takes as long as
+/// encoding 20 kB.
 const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
 /// Runs the benchmark, calling `progress` with a description before each stage.
 pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Report, BenchError> {
-    let is_invalid =
-        |bytes: &&usize| **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > SHARD_BYTES_MAX;
-    if let Some(bytes) = options.shard_bytes.iter().find(is_invalid) {
+    let is_invalid_shard_size = |bytes: &&usize| {
+        **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > BENCH_SHARD_BYTES_MAX
+    };
+    if let Some(bytes) = options.shard_bytes.iter().find(is_invalid_shard_size) {
         return Err(BenchError::ShardBytes(*bytes));
     }
     let mut candidates = builtin_candidates();
@@ -140,7 +142,7 @@ fn run_rounds(
         for turn in 0..schedule.len() {
             let schedule_index = (turn + round) % schedule.len();
             let (candidate_index, operation) = schedule[schedule_index];
-            let rate = measure_rate(
+            let rate = measure_gb_per_s(
                 &mut *candidates[candidate_index],
                 operation,
                 stripes,
@@ -181,7 +183,7 @@ fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
     merged_entries
 }
 
-fn measure_rate(
+fn measure_gb_per_s(
     candidate: &mut dyn Candidate,
     operation: Operation,
     stripes: &mut [Shards<'_>],

@@ -15,7 +15,8 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    /// Returns the median of the per-round ratios, if both `subject` and `baseline` were measured.
+    /// Returns the median over all rounds of `subject`'s rate divided by `baseline`'s rate. Returns
+    /// `None` unless both were measured.
     pub(super) fn ratio(
         &self,
         subject: (&str, Operation),

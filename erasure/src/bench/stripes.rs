@@ -7,7 +7,8 @@ use tenfour_types::limits::{DATA_SHARDS, RECORD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use crate::kernel::baselines::Pages;
 
-/// Size of the benchmark's memory. It exceeds any last-level cache that a single core can fill.
+/// Size of the benchmark's memory. It is larger than any last-level cache that a single core can
+/// use.
 const REGION_BYTES: usize = 256 << 20;
 /// Space for a header before each payload.
 const HEADROOM_BYTES: usize = 1024;
@@ -33,10 +34,11 @@ impl Region {
         let mut rng_state = shard_bytes as u64;
         let stripe_buffers = self.0.chunks_exact_mut(stride_bytes * TOTAL_SHARDS);
         let stripes = stripe_buffers.map(|stripe_buffer| {
-            let mut slots = stripe_buffer.chunks_exact_mut(stride_bytes);
+            let mut shard_buffers = stripe_buffer.chunks_exact_mut(stride_bytes);
             let mut shards: Shards<'_> = std::array::from_fn(|_| {
-                let slot = slots.next().unwrap_or_default();
-                slot.get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes)
+                let shard_buffer = shard_buffers.next().unwrap_or_default();
+                shard_buffer
+                    .get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes)
                     .unwrap_or_default()
             });
             shards

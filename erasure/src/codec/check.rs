@@ -9,7 +9,7 @@ use crate::codec::{CodecError, Rebuilt, Source};
 pub(super) fn validate_encode(
     data: &[&[u8]; DATA_SHARDS],
     parity: &[&mut [u8]; PARITY_SHARDS],
-    computes_checksums: bool,
+    with_checksums: bool,
 ) -> Result<usize, CodecError> {
     let shard_bytes = check_shard_bytes(data[0].len())?;
     let lengths = data
@@ -19,14 +19,14 @@ pub(super) fn validate_encode(
     for (index, found_bytes) in lengths.enumerate() {
         check_length(index, shard_bytes, found_bytes)?;
     }
-    if computes_checksums && !BlockSums::fits(shard_bytes) {
+    if with_checksums && !BlockSums::fits(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
     }
     Ok(shard_bytes)
 }
 
-/// Validates the arguments of `reconstruct`, given the lengths of the present shards and the index
-/// and length of each requested shard. Returns the common shard length.
+/// Validates the arguments of `reconstruct`. `requested_shards` yields the index and buffer length
+/// of each shard to rebuild. Returns the common shard length.
 pub(super) fn validate_reconstruct(
     present_lengths: &[Option<usize>; TOTAL_SHARDS],
     requested_shards: impl Iterator<Item = (usize, usize)>,

@@ -21,9 +21,9 @@ const SYNDROME_OUTPUTS_MIN: usize = 2;
 #[derive(Debug)]
 pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
-    /// Calls that touch more bytes than this use non-temporal stores. The output of such a call
-    /// would not stay in the core's private cache anyway. Regular stores would then waste a fifth
-    /// of the bandwidth on reading cache lines before overwriting them. For smaller calls,
+    /// Calls that read and write more bytes than this use non-temporal stores, because their output
+    /// would not stay in the core's private cache anyway. Regular stores read each cache line
+    /// before overwriting it, which would waste a fifth of the bandwidth. For smaller calls,
     /// non-temporal stores are slower.
     non_temporal_threshold_bytes: usize,
 }
@@ -135,11 +135,12 @@ impl Codec for KernelCodec {
         let shard_bytes = check::validate_reconstruct_verified(present_shards, shards_to_rebuild)?;
         let (mut outputs, mut output_sums) =
             (OutputShards::default(), [const { None }; PARITY_SHARDS]);
-        for (slot, Rebuilt { index, bytes, sums }) in output_sums.iter_mut().zip(shards_to_rebuild)
+        for (output_sums_entry, Rebuilt { index, bytes, sums }) in
+            output_sums.iter_mut().zip(shards_to_rebuild)
         {
             outputs.add(*index, bytes);
             sums.clear();
-            *slot = Some(sums);
+            *output_sums_entry = Some(sums);
         }
         if outputs.count == 0 {
             return Ok(());
@@ -152,10 +153,10 @@ impl Codec for KernelCodec {
         let sources = plan
             .sources
             .map(|index| present_shards[index].unwrap_or_default());
-        let source_bytes = sources.map(|source| source.bytes);
+        let source_payloads = sources.map(|source| source.bytes);
         for (block_index, block_range) in block_ranges(shard_bytes).enumerate() {
             let block_crcs = self.kernel.product_block(
-                &source_bytes,
+                &source_payloads,
                 &plan.rows,
                 outputs.buffers(),
                 block_range,
@@ -163,14 +164,14 @@ impl Codec for KernelCodec {
             );
             let has_wrong_crc =
                 |(source, crc): &(&Source<'_>, &u64)| source.sums.get(block_index) != Some(crc);
-            if let Some(bad_position) = sources
+            if let Some(corrupt_source_position) = sources
                 .iter()
                 .zip(&block_crcs)
                 .position(|pair| has_wrong_crc(&pair))
             {
                 self.kernel.fence();
                 return Err(CodecError::BadShard {
-                    index: plan.sources[bad_position],
+                    index: plan.sources[corrupt_source_position],
                     block: block_index,
                 });
             }

@@ -1,10 +1,11 @@
 //! The [`Codec`] trait for the 10+4 code, its errors, and the selection of an implementation.
 //!
-//! The kernel is chosen once, when the codec is created, from the processor's feature flags rather
-//! than by measurement.
+//! The kernel is chosen once, when the codec is created. The choice depends on the processor's
+//! feature flags, not on a measurement.
 //!
 //! Invariant: all codecs produce identical output, and validate their arguments before writing any
-//! output. Only corrupt input ([`CodecError::BadShard`]) is detected after writing has begun.
+//! output. The only error that can occur after output has been written is corrupt input
+//! ([`CodecError::BadShard`]).
 
 mod check;
 mod fast;
@@ -50,8 +51,8 @@ pub trait Codec: Send + Sync + Debug {
     /// Reconstructs each shard listed in `rebuild` into its buffer. `present` must hold at least 10
     /// of the 14 shards.
     ///
-    /// Missing shards that are not requested cost nothing. All slices must have the same length, as
-    /// in [`encode`](Codec::encode).
+    /// Missing shards that are not requested are not computed. All slices must have the same
+    /// length, as in [`encode`](Codec::encode).
     fn reconstruct(
         &self,
         present: &[Option<&[u8]>; TOTAL_SHARDS],
@@ -95,7 +96,8 @@ pub trait Codec: Send + Sync + Debug {
     }
 
     /// Updates `parity` for a change of data shard `index` from `old` to `new`, without reading the
-    /// other nine. All slices must have the same length, as in [`encode`](Codec::encode).
+    /// other nine data shards. All slices must have the same length, as in
+    /// [`encode`](Codec::encode).
     fn update(
         &self,
         index: usize,
@@ -223,8 +225,8 @@ pub enum CodecError {
 }
 
 impl CodecError {
-    /// Whether a retry can succeed. True only if too few shards were present, in which case the
-    /// retry needs more shards.
+    /// Returns true only for [`CodecError::TooFewShards`], where a retry with more shards can
+    /// succeed.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::TooFewShards { .. })

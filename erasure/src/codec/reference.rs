@@ -16,7 +16,7 @@ pub(super) struct ReferenceCodec(ReedSolomon);
 
 impl ReferenceCodec {
     /// Returns `None` on an x86-64 CPU without AVX2 and BMI2. The C code of `reed-solomon-erasure`
-    /// is compiled for those extensions and has no runtime check of its own.
+    /// is compiled for those extensions, and does not check for them at run time.
     pub(super) fn detect() -> Option<Self> {
         #[cfg(target_arch = "x86_64")]
         if !(is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi2")) {

@@ -3,8 +3,8 @@
 //! `./check` runs this kernel under emulation; it has not been measured on real hardware.
 //!
 //! Checksums are computed in a second pass, while the data is still in cache. Fusing the two passes
-//! would not help: the checksum's multiplications would be no wider in the encoding loop, and
-//! LLVM's model of Neoverse V2 predicts no gain.
+//! would not help, because a fused loop could not use wider carry-less multiplications. LLVM's
+//! model of Neoverse V2 also predicts no gain.
 //!
 //! The kernel uses no non-temporal stores, because the architecture's non-temporal pair store is
 //! only a hint and has no intrinsic.

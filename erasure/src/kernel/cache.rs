@@ -1,13 +1,14 @@
 //! Detection of a core's private cache size, and prefetch helpers.
 //!
 //! Invariant: detection always returns a value, whatever the processor or hypervisor reports. Miri
-//! has no `cpuid`, and gets the defaults.
+//! has no `cpuid`, so the defaults apply under Miri.
 
 use super::vector::Vector;
 use std::sync::OnceLock;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES};
 
-/// Used if the processor reports no size; typical of recent server cores.
+/// The L2 cache size to assume if the processor reports none. This size is typical of recent server
+/// cores.
 const PRIVATE_CACHE_BYTES_DEFAULT: usize = 1 << 20;
 
 /// Returns the size of a core's L2 cache. The result is cached, because in a virtual machine
@@ -20,8 +21,9 @@ pub(crate) fn private_cache_bytes() -> usize {
 /// Whether this CPU is fastest with far prefetching. In that mode, every cache line of input from
 /// main memory is prefetched far ahead, and input that is already in cache is not prefetched.
 ///
-/// On Intel, far prefetching saves 10% of the time, and prefetching input that is already in cache
-/// costs a third more time. On Zen 4, far prefetching costs up to 50% more time.
+/// On Intel, far prefetching of input from main memory saves 10% of the time. Prefetching input
+/// that is already in cache costs a third more time there. On Zen 4, far prefetching costs up to
+/// 50% more time.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static IS_INTEL: OnceLock<bool> = OnceLock::new();
     *IS_INTEL.get_or_init(is_intel)
@@ -68,8 +70,8 @@ pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) 
     }
 }
 
-/// Prefetches one cache line of every stream far ahead. Does so only if non-temporal stores are
-/// used (`STREAM`), since the input then comes from main memory.
+/// Prefetches one cache line of every stream far ahead. Does nothing unless non-temporal stores are
+/// used (`STREAM`), because only then does the input come from main memory.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     streams: &[*const u8; DATA_SHARDS],

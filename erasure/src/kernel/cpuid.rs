@@ -16,14 +16,14 @@ pub(super) fn detect_l2_bytes() -> Option<usize> {
 
 /// Whether the CPU vendor is Intel.
 pub(super) fn is_intel() -> bool {
-    let vendor = __cpuid(0);
-    [vendor.ebx, vendor.edx, vendor.ecx]
+    let vendor_leaf = __cpuid(0);
+    [vendor_leaf.ebx, vendor_leaf.edx, vendor_leaf.ecx]
         .map(u32::to_le_bytes)
         .as_flattened()
         == b"GenuineIntel"
 }
 
-/// Prefetches a line. The address need not be valid.
+/// Prefetches a cache line. The address need not be valid.
 #[inline(always)]
 pub(super) fn prefetch(address: *const u8) {
     // SAFETY: every x86-64 processor has SSE, and a prefetch never faults.

@@ -12,10 +12,10 @@ use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 ///
 /// An optional second feature set enables computing checksums in the same pass as the parity. In
 /// that case the module must also define a [`Checksum`](crate::kernel::vector::Checksum) named
-/// `Folded`. The kernel's field `$carryless` must be true only if the CPU has the second feature
-/// set.
+/// `Folded`. `$has_checksum_features` names a field of the kernel, which may be true only if the
+/// CPU has the second feature set.
 macro_rules! kernel {
-    ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $carryless:ident, #[$enable_checksums:meta])?) => {
+    ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $has_checksum_features:ident, #[$enable_checksums:meta])?) => {
         mod without_checksums {
             use super::V;
             use crate::kernel::{dispatch::loops, generic, vector::NoChecksum};
@@ -98,14 +98,14 @@ macro_rules! kernel {
                 block: std::ops::Range<usize>,
                 non_temporal: bool,
             ) -> [u64; 14] {
-                if !self.$carryless {
+                if !self.$has_checksum_features {
                     return $crate::kernel::encode_then_checksum(self, data, parity, block);
                 }
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(data, parity));
                 let inputs = data.map(<[u8]>::as_ptr);
                 let (outputs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(parity);
-                // SAFETY: `self` and its `$carryless` field prove CPU support; the block is within
-                // all slices; `&mut` rules out overlap.
+                // SAFETY: `self` and its `$has_checksum_features` field prove CPU support; the
+                // block is within all slices; `&mut` rules out overlap.
                 unsafe {
                     if non_temporal && is_aligned {
                         with_checksums::encode::<true>(&inputs, &outputs, block)
@@ -141,14 +141,14 @@ macro_rules! kernel {
                 block: std::ops::Range<usize>,
                 non_temporal: bool,
             ) -> [u64; 14] {
-                if !self.$carryless {
+                if !self.$has_checksum_features {
                     return $crate::kernel::product_then_checksum(self, sources, rows, outputs, block);
                 }
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(sources, outputs));
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (output_ptrs, is_aligned) = $crate::kernel::dispatch::output_pointers::<V>(outputs);
-                // SAFETY: `self` and its `$carryless` field prove CPU support; the block is within
-                // all slices; `&mut` rules out overlap.
+                // SAFETY: `self` and its `$has_checksum_features` field prove CPU support; the
+                // block is within all slices; `&mut` rules out overlap.
                 unsafe {
                     $crate::kernel::dispatch::dispatch_by_row_count!(outputs.len(), non_temporal && is_aligned,
                         with_checksums::product(&inputs, rows, &output_ptrs, block))
@@ -250,8 +250,8 @@ macro_rules! encode_loop {
 }
 
 /// Calls the const-generic instance of a function for one to four rows (outputs). The second form
-/// also selects the column count. It uses a square matrix for two or three rows if `$columns` is at
-/// most the row count, and four columns otherwise.
+/// also selects the column count. With two or three rows, it uses a square matrix if `$columns` is
+/// at most the row count. In all other cases it uses four columns.
 macro_rules! dispatch_by_row_count {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {
@@ -323,14 +323,14 @@ pub(super) fn check_block(block: &std::ops::Range<usize>, shard_bytes: usize) {
     );
 }
 
-/// Returns pointers to up to four outputs, and whether all are vector-aligned. Unused entries are
-/// null.
+/// Returns pointers to up to four outputs, and whether all the pointers are aligned to `V::BYTES`.
+/// Unused entries are null.
 pub(super) fn output_pointers<V: super::vector::Vector>(
     outputs: &mut [&mut [u8]],
 ) -> ([*mut u8; PARITY_SHARDS], bool) {
     assert!(
         outputs.len() <= PARITY_SHARDS,
-        "more outputs than parity shards"
+        "a kernel was called with more than four outputs"
     );
     let mut output_pointers = [std::ptr::null_mut(); PARITY_SHARDS];
     output_pointers
@@ -346,9 +346,9 @@ pub(super) fn output_pointers<V: super::vector::Vector>(
 /// Returns the number of columns of `syndrome_matrix`, not counting trailing columns that are all
 /// zero.
 pub(super) fn used_column_count(syndrome_matrix: &[[u8; PARITY_SHARDS]]) -> usize {
-    let is_used = |column: usize| syndrome_matrix.iter().any(|row| row[column] != 0);
+    let is_nonzero_column = |column: usize| syndrome_matrix.iter().any(|row| row[column] != 0);
     (0..PARITY_SHARDS)
         .rev()
-        .find(|column| is_used(*column))
+        .find(|column| is_nonzero_column(*column))
         .map_or(0, |last_column| last_column + 1)
 }

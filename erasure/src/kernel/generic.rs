@@ -56,7 +56,7 @@ impl<V: Vector> ParityConstants<V> {
 /// The code's evaluation points 0 to 13 lie in {0..15}, which is a subspace over GF(2). The sums
 /// therefore split into pairs, as in an additive FFT (Gao and Mateer, "Additive Fast Fourier
 /// Transforms over Finite Fields", 2010). This shortcut works only for this crate's parity matrix.
-/// A test checks that it matches the matrix product for each of the 80 input bits.
+/// A test checks that the shortcut matches the matrix product for each of the 80 input bits.
 ///
 /// # Safety
 /// The CPU must support the instruction set.
@@ -121,7 +121,7 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
     // Each prefetch strategy has its own loop: a branch inside the loop would cause register spills
-    // that cost 20%.
+    // that cost 20% of the speed.
     // SAFETY: guaranteed by the caller.
     unsafe {
         if (STREAM || S::NEEDS_PREFETCH) && benefits_from_far_prefetch() {
@@ -135,7 +135,12 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
 /// # Safety
 /// The requirements of [`encode`] apply.
 #[inline(always)]
-unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, const FAR: bool>(
+unsafe fn encode_with_prefetch<
+    V: Vector,
+    S: Checksum<V>,
+    const STREAM: bool,
+    const FAR_PREFETCH: bool,
+>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
@@ -149,18 +154,18 @@ unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, co
         let mut offset = range.start;
         while offset < range.end {
             let values = load_all::<V>(data, offset);
-            let parities = compute_parity(&constants, &values);
-            store_all::<V, PARITY_SHARDS, STREAM>(&parities, parity, offset);
-            if FAR {
+            let parity_values = compute_parity(&constants, &values);
+            store_all::<V, PARITY_SHARDS, STREAM>(&parity_values, parity, offset);
+            if FAR_PREFETCH {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             } else if S::NEEDS_PREFETCH {
                 prefetch_ahead(data, offset);
             }
             update_checksums(checksum, &mut checksum_states, 0, &values);
-            update_checksums(checksum, &mut checksum_states, DATA_SHARDS, &parities);
+            update_checksums(checksum, &mut checksum_states, DATA_SHARDS, &parity_values);
             offset += V::BYTES;
         }
-        finish_all(checksum, &checksum_states)
+        finish_checksums(checksum, &checksum_states)
     }
 }
 
@@ -211,7 +216,7 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
             }
             offset += V::BYTES;
         }
-        finish_all(checksum, &checksum_states)
+        finish_checksums(checksum, &checksum_states)
     }
 }
 
@@ -374,6 +379,8 @@ pub(super) unsafe fn update<V: Vector>(
     }
 }
 
+/// Converts the first `ROWS` rows of `matrix` to the form that [`Vector::multiply`] needs.
+///
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
@@ -417,7 +424,7 @@ unsafe fn update_checksums<V: Vector, S: Checksum<V>, const COUNT: usize>(
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
-unsafe fn finish_all<V: Vector, S: Checksum<V>>(
+unsafe fn finish_checksums<V: Vector, S: Checksum<V>>(
     checksum: S,
     states: &[S::State; TOTAL_SHARDS],
 ) -> [u64; TOTAL_SHARDS] {

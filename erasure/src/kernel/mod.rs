@@ -33,13 +33,13 @@ use crate::plan::PartnerPlan;
 
 pub(crate) use cache::private_cache_bytes;
 
-/// Erasure coding arithmetic for one instruction set. A call panics unless all its slices have the
-/// same length, that length is a multiple of 64, and there are one to four outputs.
+/// Erasure coding arithmetic for one instruction set. All slices in a call must have the same
+/// length, a multiple of 64, and there must be one to four outputs. Otherwise the call panics.
 ///
 /// With `non_temporal`, stores bypass the cache, provided that the outputs are aligned. Call
 /// [`fence`](Kernel::fence) before publishing such output to another thread or device.
 pub(crate) trait Kernel: Send + Sync + Debug {
-    /// The codec's name.
+    /// Returns the name of the codec that uses this kernel.
     fn name(&self) -> &'static str;
 
     /// Computes the four parity shards from the ten data shards.

@@ -38,29 +38,29 @@ impl Vector for Words {
 
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [u64; 8] {
-        let mut masks = [0; 8];
+        let mut bit_masks = [0; 8];
         let mut bit = 0;
         while bit < 8 {
-            masks[bit] = if constant >> bit & 1 == 1 {
+            bit_masks[bit] = if constant >> bit & 1 == 1 {
                 u64::MAX
             } else {
                 0
             };
             bit += 1;
         }
-        masks
+        bit_masks
     }
 
     #[inline(always)]
     unsafe fn multiply(self, factor: [u64; 8]) -> Self {
-        let mut power = self.0;
+        let mut doubled_operand = self.0;
         let mut product = [0; WORDS_PER_VECTOR];
         let mut bit = 0;
         while bit < 8 {
             let mut word = 0;
             while word < WORDS_PER_VECTOR {
-                product[word] ^= power[word] & factor[bit];
-                power[word] = gf_double(power[word]);
+                product[word] ^= doubled_operand[word] & factor[bit];
+                doubled_operand[word] = gf_double(doubled_operand[word]);
                 word += 1;
             }
             bit += 1;

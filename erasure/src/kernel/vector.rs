@@ -7,7 +7,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
 /// A SIMD register of field elements.
 pub(in crate::kernel) trait Vector: Copy {
-    /// Bytes in a vector; divides 64.
+    /// The size of a vector in bytes, which must be a divisor of 64.
     const BYTES: usize;
     /// A constant in the form that `multiply` needs.
     type Factor: Copy;
@@ -28,7 +28,8 @@ pub(in crate::kernel) trait Vector: Copy {
     /// The CPU must support the instruction set, and `BYTES` bytes at `destination` must be
     /// writable.
     unsafe fn store(self, destination: *mut u8);
-    /// Non-temporal store.
+    /// Stores the vector with a non-temporal store, which bypasses the cache.
+    ///
     /// # Safety
     /// As for [`Vector::store`], and `destination` must be aligned to `BYTES`.
     unsafe fn stream(self, destination: *mut u8);
@@ -39,7 +40,8 @@ pub(in crate::kernel) trait Vector: Copy {
     unsafe fn fence();
 }
 
-/// A checksum of one stream, folded one vector at a time while the data is in registers.
+/// A checksum of one shard. Each vector is folded into the checksum while that vector is in a
+/// register.
 pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// The running state.
     type State: Copy;

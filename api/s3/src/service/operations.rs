@@ -24,8 +24,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// The checksum stored with an object if the client specifies none.
 pub(super) const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 
-/// Maximum number of concurrent anonymous uploads. They have a separate limit because anyone can
-/// start one if a bucket's policy allows it.
+/// Maximum number of concurrent anonymous uploads. Anonymous uploads have their own limit, because
+/// a public bucket lets anyone start them.
 const ANONYMOUS_UPLOADS_MAX: usize = 32;
 
 /// The S3 operation handlers. Clones share the limit on concurrent copies.
@@ -142,8 +142,8 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
-/// Opens the request body, and also returns whether it has signed chunks. `default_checksum_kinds`
-/// are the checksums to compute if the client chose none.
+/// Opens the request body, and also returns whether the body has signed chunks.
+/// `default_checksum_kinds` are the checksums to compute if the client chose none.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_checksum_kinds: &[ChecksumKind],
@@ -152,7 +152,7 @@ pub(super) fn open_body<T>(
     let expected_digests = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
     let requester = requester(request)?;
     let date = header(request, "x-amz-date").unwrap_or_default();
-    let opened_body = body.and_then(|body| {
+    let source_and_signed_flag = body.and_then(|body| {
         let source = body.open(
             expected_digests,
             requester.secret_key(),
@@ -161,9 +161,8 @@ pub(super) fn open_body<T>(
         )?;
         Some((source, body.has_signed_chunks()))
     });
-    // `RawBody` is missing only if request validation did not recognise the path as an object's
-    // path.
-    opened_body.ok_or_else(|| {
+    // `RawBody` is missing only if request validation did not recognise the path as an object path.
+    source_and_signed_flag.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
             "Couldn't parse the specified URI.",

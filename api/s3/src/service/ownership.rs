@@ -18,13 +18,13 @@ use tenfour_ops::transfer::Authorize as _;
 
 /// Parses the `x-amz-object-ownership` header of CreateBucket.
 pub(super) fn parse_ownership(name: Option<&str>) -> Result<Option<Ownership>, Rejection> {
-    let invalid_header = || {
+    let invalid_header_error = || {
         errors::rejection(
             S3ErrorCode::InvalidArgument,
             "Invalid x-amz-object-ownership header",
         )
     };
-    name.map(|name| Ownership::from_name(name).ok_or_else(invalid_header))
+    name.map(|name| Ownership::from_name(name).ok_or_else(invalid_header_error))
         .transpose()
 }
 

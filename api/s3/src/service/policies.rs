@@ -19,8 +19,8 @@ use tenfour_ops::transfer::Authorize as _;
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 impl Operations {
-    /// Returns the policy text as it was submitted, but with updated entries for principals that
-    /// have since been renamed or deleted.
+    /// Returns the policy text as it was submitted. Only the principals that have since been
+    /// renamed or deleted are rewritten.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,
@@ -74,7 +74,7 @@ impl Operations {
         request: S3Request<PutBucketPolicyInput>,
     ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        // Some editors start a policy file with a byte order mark.
+        // Strip the byte order mark that some editors put at the start of a policy file.
         let text = request
             .input
             .policy

@@ -31,7 +31,7 @@ impl Operations {
                 )));
             }
             Some(text) => parse_document(text).map_err(to_s3_error)?,
-            None => block_all_config(),
+            None => default_block_configuration(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput {
             public_access_block_configuration: Some(configuration),
@@ -45,7 +45,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let configuration = request.input.public_access_block_configuration;
         let default_to_false = |setting: Option<bool>| Some(setting == Some(true));
-        let normalized_config = PublicAccessBlockConfiguration {
+        let normalized_configuration = PublicAccessBlockConfiguration {
             block_public_acls: default_to_false(configuration.block_public_acls),
             block_public_policy: default_to_false(configuration.block_public_policy),
             ignore_public_acls: default_to_false(configuration.ignore_public_acls),
@@ -54,7 +54,7 @@ impl Operations {
         self.set_setting(
             &access,
             PUBLIC_ACCESS_DOCUMENT,
-            serialize_document(&normalized_config).map_err(to_s3_error)?,
+            serialize_document(&normalized_configuration).map_err(to_s3_error)?,
         )
         .await?;
         Ok(S3Response::new(PutPublicAccessBlockOutput::default()))
@@ -72,7 +72,7 @@ impl Operations {
 }
 
 /// Returns the configuration that blocks all public access, which is the default for a new bucket.
-fn block_all_config() -> PublicAccessBlockConfiguration {
+fn default_block_configuration() -> PublicAccessBlockConfiguration {
     PublicAccessBlockConfiguration {
         block_public_acls: Some(true),
         block_public_policy: Some(true),

@@ -30,19 +30,20 @@ use tenfour_types::ChecksumKind;
 use tenfour_types::rdma_token::Token;
 use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
 
-/// Response header that explains why a body was transferred over HTTP despite an RDMA descriptor.
+/// Response header that explains why a body was transferred over HTTP although the request had an
+/// RDMA descriptor.
 const DECLINE_REASON_HEADER: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
 
 /// The header in which Dell's benchmark tool sends its descriptor.
-const META_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
+const METADATA_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
 
 /// How a body is transferred.
 pub(super) enum BodyTransport {
-    /// HTTP; the request has no RDMA descriptor.
+    /// HTTP, because the request has no RDMA descriptor.
     Http,
     /// HTTP, because the RDMA descriptor was declined. Holds the reason.
     Declined(String),
-    /// RDMA, to or from this memory.
+    /// RDMA, to or from the given client memory.
     Rdma(TokenMemory),
 }
 
@@ -51,11 +52,11 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
     }
-    let Some((name, value)) = vendor_descriptor(headers) else {
+    let Some((name, value)) = find_vendor_descriptor(headers) else {
         return Ok(BodyTransport::Http);
     };
     Ok(match parse_descriptor(value) {
-        Ok(transport) if name == RDMA_INFO_HEADER || name == META_TOKEN_HEADER => transport,
+        Ok(transport) if name == RDMA_INFO_HEADER || name == METADATA_TOKEN_HEADER => transport,
         _ => BodyTransport::Declined(format!(
             "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
@@ -64,9 +65,9 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
 
 /// Finds another vendor's RDMA header. Clients that send such a header cannot fall back to HTTP:
 /// they ignore `x-amz-rdma-reply`, and treat any successful response as a completed RDMA transfer.
-fn vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
+fn find_vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma_header = |name: &str| {
-        name == META_TOKEN_HEADER
+        name == METADATA_TOKEN_HEADER
             || name.contains("-rdma-") && !name.starts_with(USER_METADATA_PREFIX)
     };
     let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO_HEADER);
@@ -78,11 +79,11 @@ fn vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)>
 }
 
 fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
-    let invalid_descriptor = |message: String| to_s3_error(TransferError::Invalid(message));
+    let invalid_descriptor_error = |message: String| to_s3_error(TransferError::Invalid(message));
     let text = value.to_str().map_err(|_| {
-        invalid_descriptor("The RDMA descriptor contains invalid characters.".to_owned())
+        invalid_descriptor_error("The RDMA descriptor contains invalid characters.".to_owned())
     })?;
-    Ok(match text.parse().map_err(|error| invalid_descriptor(format!("The RDMA token is not valid: {error}.")))? {
+    Ok(match text.parse().map_err(|error| invalid_descriptor_error(format!("The RDMA token is not valid: {error}.")))? {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
         Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
             Some(memory) => BodyTransport::Rdma(memory),
@@ -167,10 +168,10 @@ impl Operations {
             }
             BodyTransport::Declined(reason) if has_empty_body => {
                 return Err(to_s3_error(
-                    self.count_error(TransferError::NotSupported(reason)),
+                    self.count_and_convert_error(TransferError::NotSupported(reason)),
                 ));
             }
-            // cuObject clients may send both a descriptor and a body.
+            // Clients of NVIDIA's cuObject library may send both a descriptor and a body.
             BodyTransport::Rdma(memory) if !memory.is_connected() => {
                 Some("The request has an HTTP body, which was stored instead of the data in the RDMA buffer.".to_owned())
             }
@@ -213,7 +214,7 @@ impl Operations {
         if let Destination::Object { headers, .. } = &mut destination {
             // The descriptor grants access to the client's memory, so it must not be stored where
             // readers of the object can see it.
-            headers.0.retain(|(name, _)| name != META_TOKEN_HEADER);
+            headers.0.retain(|(name, _)| name != METADATA_TOKEN_HEADER);
         }
         let expected_digests =
             ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
@@ -228,19 +229,19 @@ impl Operations {
         let ExpectedDigests {
             md5,
             checksum,
-            transient_checksum: transient,
-            sdk_algorithm: algorithm,
+            transient_checksum,
+            sdk_algorithm,
             ..
         } = expected_digests;
         let stored_kinds = default_checksum_kinds
             .iter()
             .copied()
-            .chain(algorithm)
+            .chain(sdk_algorithm)
             .collect();
         let expected_checksums = ExpectedChecksums {
             md5,
             checksum,
-            transient_checksum: transient,
+            transient_checksum,
             stored_kinds,
         };
         let access_key = requester(request)?.access_key;
@@ -248,15 +249,16 @@ impl Operations {
             .token_service
             .open_pull_source(&access_key, &memory, expected_checksums)
             .await;
-        let mut source = source.map_err(|error| to_s3_error(self.count_error(error)))?;
+        let mut source =
+            source.map_err(|error| to_s3_error(self.count_and_convert_error(error)))?;
         let put_result = encryption
             .store(&*self.backend, access_request, destination, &mut source)
             .await;
         if put_result.is_err() {
             source.drain().await;
         }
-        let put_result =
-            put_result.map_err(|error| to_s3_error(self.count_error(source.map_error(error))))?;
+        let put_result = put_result
+            .map_err(|error| to_s3_error(self.count_and_convert_error(source.map_error(error))))?;
         let counters = self.token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let headers = record_transfer(counters, "200", memory.bytes, put_result.transports);
@@ -264,8 +266,8 @@ impl Operations {
     }
 
     /// Writes an object or range into the client's memory, and adjusts `headers` for an empty HTTP
-    /// body. If the transfer is not supported, returns the reason; the caller must then send the
-    /// data over HTTP.
+    /// body. Returns `None` on success. If the transfer is not supported, returns the reason, and
+    /// the caller must send the data over HTTP.
     pub(super) async fn deliver_by_rdma<T>(
         &self,
         request: &S3Request<T>,
@@ -284,7 +286,7 @@ impl Operations {
             Err(DeliverError::Transfer(TransferError::NotSupported(reason))) => {
                 return Ok(Some(reason));
             }
-            Err(error) => return Err(to_s3_error(self.count_error(error))),
+            Err(error) => return Err(to_s3_error(self.count_and_convert_error(error))),
         }
         let counters = self.token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
@@ -309,7 +311,7 @@ impl Operations {
     ) -> S3Result<()> {
         if !request.headers.contains_key(TOKEN) {
             return Err(to_s3_error(
-                self.count_error(TransferError::NotSupported(reason)),
+                self.count_and_convert_error(TransferError::NotSupported(reason)),
             ));
         }
         self.token_service
@@ -320,7 +322,7 @@ impl Operations {
         Ok(())
     }
 
-    fn count_error(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
+    fn count_and_convert_error(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
         let error = error.into();
         count_rejection(self.token_service.counters(), &error);
         error

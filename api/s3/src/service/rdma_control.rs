@@ -1,10 +1,10 @@
 //! Control requests of S3 over RDMA: connect, disconnect, prepare, ready and cancel. Their
 //! arguments are HTTP headers.
 //!
-//! Control paths contain no bucket name, so a dedicated s3s service accepts any path and routes it
-//! here. That service verifies the signature as usual, and the signature covers every `x-amz-*`
-//! header. A session belongs to the access key that signed the request. The operations are
-//! implemented in the `token` module of `api/rdma`.
+//! Control paths contain no bucket name, so these requests go to a dedicated s3s service that
+//! accepts any path. That service verifies the signature, which covers every `x-amz-*` header, and
+//! then routes the request here. An RDMA session belongs to the access key that signed the request.
+//! The operations are implemented in the `token` module of `api/rdma`.
 
 use super::rdma_body::{count_rejection, record_transfer};
 use super::translate;
@@ -162,7 +162,8 @@ impl ControlRoute {
         verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
-                let connect_request = Connect::from_headers(&headers).map_err(control_error)?;
+                let connect_request =
+                    Connect::from_headers(&headers).map_err(control_error_to_rejection)?;
                 let connect_response = self
                     .token_service
                     .connect(access_key, &connect_request)
@@ -173,14 +174,18 @@ impl ControlRoute {
                 ))
             }
             DISCONNECT_PATH => {
-                self.token_service
-                    .disconnect(access_key, parse_session(&headers).map_err(control_error)?);
+                self.token_service.disconnect(
+                    access_key,
+                    parse_session(&headers).map_err(control_error_to_rejection)?,
+                );
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
             }
             CANCEL_PATH => {
-                check_hipobj_protocol(&headers).map_err(control_error)?;
-                self.token_service
-                    .cancel(access_key, parse_session(&headers).map_err(control_error)?);
+                check_hipobj_protocol(&headers).map_err(control_error_to_rejection)?;
+                self.token_service.cancel(
+                    access_key,
+                    parse_session(&headers).map_err(control_error_to_rejection)?,
+                );
                 let response_headers = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
                 Ok(ControlResponse::new(
                     StatusCode::NO_CONTENT,
@@ -190,11 +195,11 @@ impl ControlRoute {
             PREPARE_PATH => self
                 .handle_prepare(requester, &headers)
                 .await
-                .map_err(with_unsupported_marker),
+                .map_err(with_unsupported_status_header),
             _ => self
                 .handle_ready(requester, &headers)
                 .await
-                .map_err(with_unsupported_marker),
+                .map_err(with_unsupported_status_header),
         }
     }
 
@@ -203,7 +208,7 @@ impl ControlRoute {
         requester: &Requester,
         headers: &SingleValueHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
-        let prepare_request = Prepare::from_headers(headers).map_err(control_error)?;
+        let prepare_request = Prepare::from_headers(headers).map_err(control_error_to_rejection)?;
         let target = TransferTarget::from_prepare(&prepare_request)?;
         let access_request = target.access_request(requester, prepare_request.op)?;
         let access_request = authorize_before_body(
@@ -240,7 +245,7 @@ impl ControlRoute {
                 }
             }
             (Op::Put, Some((upload_id, _))) => {
-                self.part_settings(&access_request, &target.key, upload_id)
+                self.load_part_settings(&access_request, &target.key, upload_id)
                     .await?;
             }
             (Op::Put, None) => {}
@@ -260,14 +265,14 @@ impl ControlRoute {
         requester: &Requester,
         headers: &SingleValueHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
-        let ready_request = Ready::from_headers(headers).map_err(control_error)?;
+        let ready_request = Ready::from_headers(headers).map_err(control_error_to_rejection)?;
         let mut transfer = self
             .token_service
             .mark_ready(&requester.access_key, &ready_request)
             .await?;
         let target = TransferTarget::from_prepare(transfer.params())?;
         let access_request = target.access_request(requester, transfer.params().op)?;
-        let (extra_headers, etag) = match transfer.params().op {
+        let (transfer_headers, etag) = match transfer.params().op {
             Op::Get => self.handle_get(&access_request, &target, &transfer).await?,
             Op::Put => {
                 self.handle_put(&access_request, target, &mut transfer)
@@ -283,7 +288,7 @@ impl ControlRoute {
                 (ETAG, etag),
             ],
         );
-        response.headers.extend(extra_headers);
+        response.headers.extend(transfer_headers);
         Ok(response)
     }
 
@@ -337,7 +342,7 @@ impl ControlRoute {
         let (destination, checksum_kind, encryption) = match target.part {
             Some((upload_id, part_number)) => {
                 let (kind, encryption) = self
-                    .part_settings(access_request, &target.key, upload_id)
+                    .load_part_settings(access_request, &target.key, upload_id)
                     .await?;
                 (
                     Destination::Part {
@@ -380,8 +385,9 @@ impl ControlRoute {
         ))
     }
 
-    /// Returns the checksum kind and encryption for parts of an upload.
-    async fn part_settings(
+    /// Looks up a multipart upload, and returns the checksum kind and encryption that its parts
+    /// must use.
+    async fn load_part_settings(
         &self,
         access_request: &AccessRequest,
         key: &ObjectKey,
@@ -403,6 +409,7 @@ impl ControlRoute {
 struct TransferTarget {
     bucket: String,
     key: ObjectKey,
+    /// The upload id and part number, for UploadPart.
     part: Option<(UploadId, u32)>,
     /// The version to read, for a GET.
     version: Option<VersionRef>,
@@ -414,7 +421,7 @@ impl TransferTarget {
     fn from_prepare(prepare_request: &Prepare) -> Result<Self, Rejection> {
         let invalid_argument =
             |message: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, message);
-        let malformed_target =
+        let malformed_target_error =
             || invalid_argument("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
         let (path, query) = prepare_request
             .target
@@ -423,13 +430,13 @@ impl TransferTarget {
         let (bucket, key) = path
             .strip_prefix('/')
             .and_then(|path| path.split_once('/'))
-            .ok_or_else(malformed_target)?;
-        let decode = |text| {
+            .ok_or_else(malformed_target_error)?;
+        let decode_non_empty = |text| {
             percent_decode(text, false)
                 .filter(|text| !text.is_empty())
-                .ok_or_else(malformed_target)
+                .ok_or_else(malformed_target_error)
         };
-        let query = Query::parse(Some(query)).ok_or_else(malformed_target)?;
+        let query = Query::parse(Some(query)).ok_or_else(malformed_target_error)?;
         let part = match (
             prepare_request.op,
             query.get("uploadId"),
@@ -474,8 +481,8 @@ impl TransferTarget {
             ));
         }
         Ok(Self {
-            bucket: decode(bucket)?,
-            key: translate::parse_key(&decode(key)?)?,
+            bucket: decode_non_empty(bucket)?,
+            key: translate::parse_key(&decode_non_empty(key)?)?,
             part,
             version,
             version_id,
@@ -502,7 +509,7 @@ impl TransferTarget {
 }
 
 /// Maps a parse error of a control request to an S3 error.
-fn control_error(error: ControlError) -> Rejection {
+fn control_error_to_rejection(error: ControlError) -> Rejection {
     let message = format!("{error}.");
     match error {
         ControlError::Protocol => errors::custom_rejection("RDMANotSupported", 501, message)
@@ -516,9 +523,9 @@ fn control_error(error: ControlError) -> Rejection {
     }
 }
 
-/// Marks a 501 error with the header that tells `hipobj-rc-v2` clients that the transfer is
-/// unsupported.
-fn with_unsupported_marker(error: Rejection) -> Rejection {
+/// Adds the `unsupported` protocol status header to a 501 error. Clients of the `hipobj-rc-v2`
+/// protocol read this header.
+fn with_unsupported_status_header(error: Rejection) -> Rejection {
     if error.status() == Some(501) {
         error.with_header(PROTOCOL_STATUS, "unsupported")
     } else {

@@ -26,7 +26,7 @@ use tenfour_ops::transfer::{BodyStream, OpenObject, ReadError, ReadRange};
 use tenfour_ops::{checksum, reading};
 use tenfour_types::ObjectKey;
 
-/// Response headers, and the query parameters that override them.
+/// Pairs of a response header and the query parameter that overrides it.
 const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
     ("content-type", "response-content-type"),
     ("content-language", "response-content-language"),
@@ -134,12 +134,12 @@ impl Operations {
         );
         headers.extend(transport_headers(transports));
         // s3s responds with 206 only if the output's `content_range` is set, so copy the header
-        // there.
+        // into that field.
         let content_range = headers
             .get("content-range")
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        let (decline_reason, is_delivered) = match requested_transport {
+        let (decline_reason, was_delivered_by_rdma) = match requested_transport {
             BodyTransport::Rdma(memory) => {
                 let delivery_args = (
                     &mut headers,
@@ -150,8 +150,8 @@ impl Operations {
                 let decline_reason =
                     Box::pin(self.deliver_by_rdma(&request, &memory, &mut *body, delivery_args))
                         .await?;
-                let is_delivered = decline_reason.is_none();
-                (decline_reason, is_delivered)
+                let was_delivered_by_rdma = decline_reason.is_none();
+                (decline_reason, was_delivered_by_rdma)
             }
             BodyTransport::Declined(reason) => (Some(reason), false),
             BodyTransport::Http => (None, false),
@@ -159,14 +159,14 @@ impl Operations {
         if let Some(reason) = decline_reason {
             self.fall_back_to_http(&request, &mut headers, reason)?;
         }
-        let has_empty_body = is_delivered || range.0 == range.1;
-        let blob = if has_empty_body {
+        let has_empty_body = was_delivered_by_rdma || range.0 == range.1;
+        let body_stream = if has_empty_body {
             StreamingBlob::from(Body::empty())
         } else {
             prefetched_stream(body).await?
         };
         let output = GetObjectOutput {
-            body: Some(blob),
+            body: Some(body_stream),
             content_range,
             ..GetObjectOutput::default()
         };

@@ -24,13 +24,14 @@ use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::limits::KEY_BYTES_MAX;
 use tenfour_types::{BucketName, Versioning};
 
-/// Maximum number of rules per bucket. Each write is compared with all of them.
+/// Maximum number of rules per bucket. Every write to the bucket is matched against all its rules.
 const RULES_MAX: usize = 100;
 /// Maximum length of a rule id, in characters.
-const ID_CHARS_MAX: usize = 255;
+const RULE_ID_CHARS_MAX: usize = 255;
 
 impl Operations {
-    /// Returns the identity that a request from another cluster gives its version.
+    /// If the request is a replication write from another cluster, checks that the bucket accepts
+    /// replicas, and returns the source version's identity.
     pub(super) async fn replica(
         &self,
         extensions: &Extensions,
@@ -110,13 +111,14 @@ impl Operations {
             return Err(Rejection::new("AccessDenied", message));
         }
         let Some(destination_check) = self.backend.destination_check() else {
-            let message = "This gateway does not run replication.";
+            let message = "Replication is not enabled on this gateway.";
             return Err(Rejection::new("NotImplemented", message));
         };
         destination_check.check(&bucket, &destination).await?;
-        let previous = ReplicationConfig::for_bucket(&settings);
+        let previous_config = ReplicationConfig::for_bucket(&settings);
         let xml = serialize_document(&document)?;
-        let new_config = ReplicationConfig::new(destination, rules, xml, previous.as_deref());
+        let new_config =
+            ReplicationConfig::new(destination, rules, xml, previous_config.as_deref());
         Ok(buckets::change_settings(&*self.backend, access, new_config.to_change()).await?)
     }
 
@@ -125,7 +127,8 @@ impl Operations {
         request: S3Request<DeleteBucketReplicationInput>,
     ) -> S3Result<S3Response<DeleteBucketReplicationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        // Without a configuration, commit nothing, so that this works at every feature level.
+        // If there is no configuration, commit nothing, so that the request succeeds at every
+        // feature level.
         if self.get_setting(&access, DOCUMENT_NAME).await?.is_some() {
             let change = BucketChange::Document {
                 name: DOCUMENT_NAME.to_owned(),
@@ -147,8 +150,8 @@ fn invalid_argument(message: impl Into<String>) -> Rejection {
     Rejection::new("InvalidArgument", message.into())
 }
 
-/// Validates a configuration, and gives each rule an id. Returns the enabled rules, highest
-/// priority first.
+/// Validates a configuration, and assigns an id to each rule that has none. Returns the destination
+/// and the enabled rules, highest priority first.
 fn parse_configuration(
     document: &mut ReplicationConfiguration,
 ) -> Result<(Destination, Vec<Rule>), Rejection> {
@@ -166,9 +169,9 @@ fn parse_configuration(
     for input in &mut document.rules {
         let id = input.id.take().filter(|id| !id.is_empty());
         let id = id.unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>()));
-        if id.chars().count() > ID_CHARS_MAX || !ids.insert(id.clone()) {
+        if id.chars().count() > RULE_ID_CHARS_MAX || !ids.insert(id.clone()) {
             return Err(invalid_argument(format!(
-                "Rule IDs must be unique, and at most {ID_CHARS_MAX} characters long."
+                "Rule IDs must be unique, and at most {RULE_ID_CHARS_MAX} characters long."
             )));
         }
         input.id = Some(id);
@@ -179,13 +182,13 @@ fn parse_configuration(
             return Err(invalid_request("Found duplicate priority."));
         }
         if input.destination.bucket != bucket_arn {
-            return Err(not_supported(
+            return Err(not_supported_error(
                 "Replication to more than one destination",
                 "give all rules the same destination bucket",
             ));
         }
         let rule = parse_rule(input)?;
-        if is_enabled(input.status.as_str())? {
+        if parse_is_enabled(input.status.as_str())? {
             rules.push((input.priority, rule));
         }
     }
@@ -197,8 +200,8 @@ fn parse_configuration(
     ))
 }
 
-/// The role names the remote. It may have the form of an IAM role's ARN, on which tools such as
-/// Terraform insist.
+/// Parses the destination. `role` is the name of a remote. It may be written as an IAM role ARN,
+/// because tools such as Terraform require that form.
 fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Rejection> {
     let role_name = role
         .strip_prefix("arn:aws:iam::")
@@ -222,13 +225,13 @@ fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Reject
 
 fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
     reject_unsupported_options(input)?;
-    let (prefix, tags) = parse_selection(input)?;
+    let (prefix, tags) = parse_prefix_and_tags(input)?;
     let marker_status = input
         .delete_marker_replication
         .as_ref()
         .and_then(|markers| markers.status.as_ref());
     let includes_markers = match marker_status {
-        Some(status) => is_enabled(status.as_str())?,
+        Some(status) => parse_is_enabled(status.as_str())?,
         // S3's original schema, which has no Filter, always replicates delete markers.
         None => input.filter.is_none(),
     };
@@ -237,18 +240,20 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
             "Delete marker replication is not supported if any Tag filter is specified.",
         ));
     }
-    let kms_selection = input
+    let kms_criterion = input
         .source_selection_criteria
         .as_ref()
         .and_then(|criteria| criteria.sse_kms_encrypted_objects.as_ref());
-    let existing = input.existing_object_replication.as_ref();
+    let existing_objects = input.existing_object_replication.as_ref();
     let filter = Filter {
         prefix,
         tags,
         includes_markers,
-        includes_kms: kms_selection.map_or(Ok(true), |kms| is_enabled(kms.status.as_str()))?,
-        includes_existing: existing
-            .map_or(Ok(false), |existing| is_enabled(existing.status.as_str()))?,
+        includes_kms: kms_criterion
+            .map_or(Ok(true), |kms| parse_is_enabled(kms.status.as_str()))?,
+        includes_existing: existing_objects.map_or(Ok(false), |existing_objects| {
+            parse_is_enabled(existing_objects.status.as_str())
+        })?,
     };
     let destination = &input.destination;
     let storage_class = destination.storage_class.as_ref();
@@ -258,7 +263,7 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
         storage_class: storage_class.map(|class| class.as_str().to_owned()),
         kms_key_id: encryption.and_then(|encryption| encryption.replica_kms_key_id.clone()),
     };
-    // Both are sent as header values.
+    // The storage class and the KMS key id are sent to the destination as header values.
     let mut header_values = rule.storage_class.iter().chain(&rule.kms_key_id);
     if header_values
         .any(|text| text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()))
@@ -271,7 +276,9 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
 }
 
 /// Returns a rule's prefix and tags.
-fn parse_selection(input: &ReplicationRule) -> Result<(String, Vec<(String, String)>), Rejection> {
+fn parse_prefix_and_tags(
+    input: &ReplicationRule,
+) -> Result<(String, Vec<(String, String)>), Rejection> {
     let (prefix, tags): (_, &[dto::Tag]) = match &input.filter {
         None => (input.prefix.as_ref(), &[]),
         Some(_) if input.prefix.is_some() => {
@@ -311,45 +318,48 @@ fn reject_unsupported_options(input: &ReplicationRule) -> Result<(), Rejection> 
     let (destination, criteria) = (&input.destination, input.source_selection_criteria.as_ref());
     if let Some(modifications) =
         criteria.and_then(|criteria| criteria.replica_modifications.as_ref())
-        && is_enabled(modifications.status.as_str())?
+        && parse_is_enabled(modifications.status.as_str())?
     {
-        return Err(not_supported(
-            "ReplicaModifications, which is for two-way replication,",
+        return Err(not_supported_error(
+            "ReplicaModifications (two-way replication)",
             "replicate in one direction",
         ));
     }
     if let Some(time_control) = &destination.replication_time
-        && is_enabled(time_control.status.as_str())?
+        && parse_is_enabled(time_control.status.as_str())?
     {
-        return Err(not_supported(
+        return Err(not_supported_error(
             "Replication Time Control",
             "set an alert on tenfour_replication_oldest_pending_seconds instead",
         ));
     }
     if let Some(metrics) = &destination.metrics {
-        // Metrics are always collected, so only the status's spelling matters.
-        is_enabled(metrics.status.as_str())?;
+        // Metrics are always collected, so the status is validated and otherwise ignored.
+        parse_is_enabled(metrics.status.as_str())?;
         if metrics.event_threshold.is_some() {
-            return Err(not_supported("EventThreshold", "remove it from Metrics"));
+            return Err(not_supported_error(
+                "EventThreshold",
+                "remove it from Metrics",
+            ));
         }
     }
     if destination.account.is_some() || destination.access_control_translation.is_some() {
-        return Err(not_supported(
+        return Err(not_supported_error(
             "Changing the owner of replicas",
-            "remove Account and AccessControlTranslation; the remote's credentials write replicas",
+            "remove Account and AccessControlTranslation; replicas are written with the remote's credentials",
         ));
     }
     Ok(())
 }
 
-fn not_supported(feature: &str, advice: &str) -> Rejection {
+fn not_supported_error(feature: &str, advice: &str) -> Rejection {
     Rejection::new(
         "NotImplemented",
         format!("{feature} is not supported: {advice}."),
     )
 }
 
-fn is_enabled(status: &str) -> Result<bool, Rejection> {
+fn parse_is_enabled(status: &str) -> Result<bool, Rejection> {
     match status {
         "Enabled" => Ok(true),
         "Disabled" => Ok(false),
@@ -361,15 +371,15 @@ fn is_enabled(status: &str) -> Result<bool, Rejection> {
 mod tests {
     use super::*;
 
-    const DESTINATION: &str = "<Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination>";
+    const DESTINATION_XML: &str = "<Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination>";
 
     fn parse(role: &str, rules: &[&str]) -> Result<(Destination, Vec<Rule>), Rejection> {
-        let to_rule = |content: &&str| {
+        let to_rule_xml = |content: &&str| {
             let has_destination = content.contains("<Destination>");
-            let destination = if has_destination { "" } else { DESTINATION };
+            let destination = if has_destination { "" } else { DESTINATION_XML };
             format!("<Rule><Status>Enabled</Status>{content}{destination}</Rule>")
         };
-        let rules: String = rules.iter().map(to_rule).collect();
+        let rules: String = rules.iter().map(to_rule_xml).collect();
         let xml = format!(
             "<ReplicationConfiguration><Role>{role}</Role>{rules}</ReplicationConfiguration>"
         );
@@ -441,7 +451,7 @@ mod tests {
         for (rules, code) in cases {
             assert_eq!(parse("west", rules).unwrap_err().code(), code, "{rules:?}");
         }
-        let address_as_role = parse("http://host:9000", &[""]);
-        assert_eq!(address_as_role.unwrap_err().code(), "InvalidArgument");
+        let url_as_role_result = parse("http://host:9000", &[""]);
+        assert_eq!(url_as_role_result.unwrap_err().code(), "InvalidArgument");
     }
 }

@@ -198,14 +198,17 @@ impl Operations {
     }
 }
 
-/// Requires a checksum on a PUT with Object Lock parameters, as S3 does. Without one, an object
-/// corrupted in transit would be locked and could not be replaced.
+/// Requires a checksum on a PUT with Object Lock parameters, as S3 does. Without a checksum, an
+/// object corrupted in transit would be locked and could not be replaced.
 pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
-    let is_checksum = |name: &str| name.starts_with("x-amz-checksum-") || name == "content-md5";
+    let is_checksum_header =
+        |name: &str| name.starts_with("x-amz-checksum-") || name == "content-md5";
     let trailer = headers
         .get("x-amz-trailer")
         .and_then(|value| value.to_str().ok());
-    if headers.keys().any(|name| is_checksum(name.as_str())) || trailer.is_some_and(is_checksum) {
+    if headers.keys().any(|name| is_checksum_header(name.as_str()))
+        || trailer.is_some_and(is_checksum_header)
+    {
         return Ok(());
     }
     let message = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with \
@@ -286,13 +289,13 @@ fn parse_object_lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejec
         (None, Some(years)) => (years, RETENTION_YEARS_MAX, true),
         _ => return Err(malformed_xml()),
     };
-    let invalid_period =
+    let invalid_period_error =
         |message: String| Err(custom_rejection("InvalidRetentionPeriod", 400, message));
     match u32::try_from(period) {
-        Err(_) | Ok(0) => {
-            invalid_period("Default retention period must be a positive integer value.".to_owned())
-        }
-        Ok(_) if period > max_period => invalid_period(format!(
+        Err(_) | Ok(0) => invalid_period_error(
+            "Default retention period must be a positive integer value.".to_owned(),
+        ),
+        Ok(_) if period > max_period => invalid_period_error(format!(
             "Default retention period must be at most {RETENTION_DAYS_MAX} days or {RETENTION_YEARS_MAX} years."
         )),
         Ok(count) => Ok(ObjectLock {

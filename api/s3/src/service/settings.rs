@@ -1,8 +1,9 @@
-//! Handlers for the bucket settings that this server does not act on.
+//! Helpers for stored bucket settings, and handlers for the settings that have no effect on this
+//! server.
 //!
-//! A value that requires no action from the server is stored and returned. Any other value is
-//! rejected. Reading an unset setting returns the same response as in S3, because bucket management
-//! tools query every setting.
+//! For those settings, a value is stored and returned if it requires no action from the server. Any
+//! other value is rejected. Reading an unset setting returns the same response as in S3, because
+//! bucket management tools query every setting.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
@@ -169,7 +170,7 @@ impl Operations {
         }))
     }
 
-    /// Stores the setting. It has no effect, since there is no billing.
+    /// Stores the request payment setting, which has no effect because there is no billing.
     pub(super) async fn on_put_bucket_request_payment(
         &self,
         request: S3Request<PutBucketRequestPaymentInput>,

@@ -68,7 +68,7 @@ pub fn etag_to_dto(etag: ETag) -> dto::ETag {
 }
 
 /// Converts a timestamp for a response body, truncating it to whole seconds to match the HTTP
-/// headers. Some clients compare the time in the body with the one in the headers, and treat any
+/// headers. Some clients compare the time in a listing with the time in the headers, and treat any
 /// difference as a change to the object.
 pub fn timestamp_to_dto(unix_ms: u64) -> Timestamp {
     Timestamp::from(datetime_from_ms(unix_ms / 1000 * 1000))
@@ -88,8 +88,8 @@ fn unix_seconds(time: Timestamp) -> i64 {
     OffsetDateTime::from(time).unix_timestamp()
 }
 
-/// Parses the ETags of a condition. s3s returns a list of ETags as one ETag with embedded quotes,
-/// so the list is split here. Splitting at commas is safe because our ETags contain none.
+/// Parses the ETags of a condition. s3s parses a list of ETags as one ETag with embedded quotes, so
+/// this function splits the list. Splitting at commas is safe because our ETags contain none.
 fn parse_etag_condition(condition: &ETagCondition) -> ETagMatch {
     let Some(etag_list) = condition.as_etag() else {
         return ETagMatch::Any;
@@ -131,7 +131,8 @@ pub fn parse_precondition(
     }
 }
 
-/// Parses a write precondition from the raw headers, for operations whose s3s input omits it.
+/// Parses a write precondition from the raw headers, for operations whose s3s input type has no
+/// fields for the precondition.
 pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Rejection> {
     let parse_condition =
         |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
@@ -263,7 +264,7 @@ impl ChecksumFields {
             let value = text
                 .split_once('-')
                 .map_or(text.as_str(), |(value, _)| value);
-            let invalid_checksum = || {
+            let invalid_checksum_error = || {
                 errors::rejection(
                     S3ErrorCode::BadDigest,
                     format!(
@@ -272,7 +273,7 @@ impl ChecksumFields {
                     ),
                 )
             };
-            checksums.push(parse(kind, value.as_bytes()).ok_or_else(invalid_checksum)?);
+            checksums.push(parse(kind, value.as_bytes()).ok_or_else(invalid_checksum_error)?);
         }
         Ok(checksums)
     }
@@ -373,19 +374,19 @@ mod tests {
             parse_precondition(Some(&condition("*")), None).unwrap(),
             Precondition::Present
         );
-        let single_match = Precondition::Match(vec![ETag {
+        let single_etag_precondition = Precondition::Match(vec![ETag {
             md5: [0xab; 16],
             parts: None,
         }]);
         assert_eq!(
             parse_precondition(Some(&condition(&etag)), None).unwrap(),
-            single_match
+            single_etag_precondition
         );
         assert_eq!(
             parse_precondition(Some(&condition("\"other\"")), None).unwrap(),
             Precondition::Match(vec![])
         );
-        let list = format!("{etag}, \"other\", W/\"{}-2\"", "cd".repeat(16));
+        let etag_list_header = format!("{etag}, \"other\", W/\"{}-2\"", "cd".repeat(16));
         let listed_etags = [
             ETag {
                 md5: [0xab; 16],
@@ -397,7 +398,7 @@ mod tests {
             },
         ];
         assert_eq!(
-            parse_precondition(Some(&condition(&list)), None).unwrap(),
+            parse_precondition(Some(&condition(&etag_list_header)), None).unwrap(),
             Precondition::Match(listed_etags.to_vec()),
             "every valid ETag in a list must be parsed"
         );

@@ -291,8 +291,8 @@ impl Operations {
         }
     }
 
-    /// Fills in the encryption and checksum for a retried CompleteMultipartUpload. Both are read
-    /// from the completed object, since the upload no longer exists.
+    /// Fills in the encryption and checksum for a retried CompleteMultipartUpload. Reads both from
+    /// the completed object, since the upload no longer exists.
     async fn fill_encryption_and_checksum(
         &self,
         access_request: &AccessRequest,
@@ -332,12 +332,12 @@ impl Operations {
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let upload_id =
             translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
-        if let Some(expected_initiated_secs) = request
+        if let Some(expected_initiated_s) = request
             .input
             .if_match_initiated_time
             .map(translate::modified_time_condition)
             && self.find_upload(&access, &key, upload_id).await?.created_ms / 1000
-                != expected_initiated_secs
+                != expected_initiated_s
         {
             return Err(to_s3_error(OpError::PreconditionFailed));
         }

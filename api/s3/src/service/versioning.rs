@@ -21,7 +21,8 @@ use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{VersionId, Versioning};
 
 impl Operations {
-    /// Returns an empty configuration if versioning was never enabled.
+    /// Returns the bucket's versioning configuration, which is empty if versioning was never
+    /// enabled.
     pub(super) async fn on_get_bucket_versioning(
         &self,
         request: S3Request<GetBucketVersioningInput>,
@@ -113,7 +114,7 @@ impl Operations {
         let input = request.input.clone();
         if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
             let unversioned_response = self.list_unversioned(request).await?;
-            // Listing refreshes the cached configuration if it was stale, so check again that
+            // The listing may have refreshed a stale cached configuration, so check again that
             // versioning is off.
             if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
                 return Ok(unversioned_response);

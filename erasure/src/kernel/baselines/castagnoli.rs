@@ -1,5 +1,5 @@
-//! An encoder that computes CRC-32C instead of CRC-64/NVME in the same pass, to measure what that
-//! alternative would cost.
+//! An encoder that computes CRC-32C in the same pass as the parity. It measures what using CRC-32C
+//! instead of CRC-64/NVME would cost.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -16,7 +16,7 @@ use crate::kernel::x86::gfni512::V;
 const POLYNOMIAL: u64 = 0x82f6_3b78 << 32 | 1 << 31;
 
 /// Returns `value · x^power` modulo the polynomial. `power` may be negative.
-const fn shift_by_power(mut value: u64, power: i32) -> u64 {
+const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
     let mut step = 0;
     while step < power {
         value >>= 1;
@@ -32,8 +32,8 @@ const fn shift_by_power(mut value: u64, power: i32) -> u64 {
 
 const fn fold_constants(bits: i32) -> [i64; 2] {
     [
-        shift_by_power(1 << 63, bits + 64 - 1).cast_signed(),
-        shift_by_power(1 << 63, bits - 1).cast_signed(),
+        multiply_by_x_power(1 << 63, bits + 64 - 1).cast_signed(),
+        multiply_by_x_power(1 << 63, bits - 1).cast_signed(),
     ]
 }
 
@@ -57,7 +57,7 @@ impl Checksum<V> for FoldedCrc32c {
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
         // The initial value (all ones, XORed into the first 4 bytes), shifted back by one vector.
-        const SEED: i64 = shift_by_power(0xffff_ffff << 32, 32 - 512).cast_signed();
+        const SEED: i64 = multiply_by_x_power(0xffff_ffff << 32, 32 - 512).cast_signed();
         // SAFETY: the CPU supports the instruction set.
         unsafe { from_lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
     }

@@ -19,7 +19,7 @@ type EncodeDataFn = unsafe extern "C" fn(c_int, c_int, c_int, *mut u8, *mut *mut
 pub(crate) struct IsaL {
     init_tables: InitTablesFn,
     encode_data: EncodeDataFn,
-    /// Keeps the function pointers valid.
+    /// Keeps the library loaded, so that the function pointers stay valid.
     _library: Library,
 }
 
@@ -63,7 +63,7 @@ impl IsaL {
             path: path.display().to_string(),
             reason,
         };
-        // SAFETY: the user supplied the path and is trusted to name ISA-L, which runs no code when
+        // SAFETY: the user supplied the path, so it is trusted to be ISA-L. ISA-L runs no code when
         // it is loaded.
         let library =
             unsafe { Library::new(path) }.map_err(|error| load_error(error.to_string()))?;
@@ -80,7 +80,7 @@ impl IsaL {
         };
         let (encode_data, init_tables) = symbols.ok_or_else(|| {
             load_error(format!(
-                "missing symbols {encode_symbol} and {}",
+                "the library must export {encode_symbol}, and also {}",
                 init_symbols.join(" or ")
             ))
         })?;
@@ -98,7 +98,7 @@ impl IsaL {
             bytes: vec![0; TABLE_BYTES * matrix.len()],
             rows: rows.len(),
         };
-        // SAFETY: the matrix has one byte, and the tables have 32 bytes, for each coefficient.
+        // SAFETY: for each coefficient, `matrix` has one byte and `tables` has 32 bytes.
         unsafe {
             (self.init_tables)(
                 DATA_SHARDS as c_int,
@@ -110,7 +110,8 @@ impl IsaL {
         tables
     }
 
-    /// `outputs[n] = Σ rows[n][s] · sources[s]`.
+    /// Computes `outputs[n] = Σ rows[n][s] · sources[s]`, for the `rows` that `tables` was built
+    /// from.
     pub(crate) fn product(
         &self,
         tables: &mut IsaLTables,

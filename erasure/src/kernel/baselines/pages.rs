@@ -24,7 +24,8 @@ impl Pages {
     pub(crate) fn new(bytes: usize) -> io::Result<Self> {
         let mapping_bytes = bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
         let protection = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: a new mapping at an address of the kernel's choice replaces nothing.
+        // SAFETY: the operating system chooses the address, so the new mapping replaces no existing
+        // one.
         let mapping = unsafe {
             mmap_anonymous(
                 ptr::null_mut(),
@@ -50,7 +51,7 @@ impl Deref for Pages {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: start and length lie in the mapping, which lives as long as `self` and is
+        // SAFETY: the slice lies within the mapping, which lives as long as `self` and is
         // initialised with zeros.
         unsafe { std::slice::from_raw_parts(self.mapping.add(self.start_offset), self.bytes) }
     }

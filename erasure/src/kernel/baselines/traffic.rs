@@ -1,5 +1,5 @@
-//! Generates the encoder's memory traffic without its arithmetic: reads ten shards and writes one
-//! or four. The resulting throughput is an upper bound on any encoder's speed.
+//! Generates the encoder's memory traffic without its arithmetic: reads ten shards, and writes one
+//! or four shards. The resulting throughput is an upper bound on any encoder's speed.
 
 use std::arch::asm;
 use std::arch::x86_64::{__m256i, __m512i};
@@ -25,9 +25,9 @@ pub(crate) enum TrafficGenerator {
 pub(crate) struct CpuSupport(());
 
 impl TrafficGenerator {
-    /// Returns the widths that this CPU supports.
+    /// Returns a generator for each register width that this CPU supports.
     pub(crate) fn all() -> Vec<Self> {
-        let widths = [
+        let generators = [
             (
                 is_x86_feature_detected!("avx2"),
                 Self::Bits256(CpuSupport(())),
@@ -37,9 +37,9 @@ impl TrafficGenerator {
                 Self::Bits512(CpuSupport(())),
             ),
         ];
-        widths
+        generators
             .into_iter()
-            .filter_map(|(is_supported, width)| is_supported.then_some(width))
+            .filter_map(|(is_supported, generator)| is_supported.then_some(generator))
             .collect()
     }
 
@@ -86,7 +86,7 @@ impl TrafficGenerator {
     }
 }
 
-/// A vector with a barrier that prevents the compiler from optimizing its load away.
+/// An optimization barrier that prevents the compiler from removing the load of an unused vector.
 trait KeepAlive: Vector {
     /// # Safety
     /// The CPU must support the instruction set.
@@ -127,33 +127,33 @@ fn keep_alive_512(value: __m512i) {
 /// The CPU must support AVX2. The other requirements of [`crate::kernel::generic::encode`] also
 /// apply.
 #[target_feature(enable = "avx2")]
-unsafe fn generate_traffic_256<const WRITES: usize, const STREAM: bool>(
+unsafe fn generate_traffic_256<const OUTPUT_COUNT: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
     // SAFETY: guaranteed by the caller.
-    unsafe { generate_traffic::<avx2::V, WRITES, STREAM>(inputs, outputs, bytes) };
+    unsafe { generate_traffic::<avx2::V, OUTPUT_COUNT, STREAM>(inputs, outputs, bytes) };
 }
 
 /// # Safety
 /// The CPU must support AVX-512F. The other requirements of [`crate::kernel::generic::encode`] also
 /// apply.
 #[target_feature(enable = "avx512f")]
-unsafe fn generate_traffic_512<const WRITES: usize, const STREAM: bool>(
+unsafe fn generate_traffic_512<const OUTPUT_COUNT: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
     // SAFETY: guaranteed by the caller.
-    unsafe { generate_traffic::<gfni512::V, WRITES, STREAM>(inputs, outputs, bytes) };
+    unsafe { generate_traffic::<gfni512::V, OUTPUT_COUNT, STREAM>(inputs, outputs, bytes) };
 }
 
 /// # Safety
 /// The CPU must support the instruction set. The other requirements of
 /// [`crate::kernel::generic::encode`] also apply.
 #[inline(always)]
-unsafe fn generate_traffic<V: KeepAlive, const WRITES: usize, const STREAM: bool>(
+unsafe fn generate_traffic<V: KeepAlive, const OUTPUT_COUNT: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
@@ -168,7 +168,7 @@ unsafe fn generate_traffic<V: KeepAlive, const WRITES: usize, const STREAM: bool
                 values[index].keep_alive();
                 index += 1;
             }
-            store_all::<V, WRITES, STREAM>(&[values[0]; WRITES], outputs, offset);
+            store_all::<V, OUTPUT_COUNT, STREAM>(&[values[0]; OUTPUT_COUNT], outputs, offset);
             offset += V::BYTES;
         }
         if STREAM {

@@ -59,8 +59,8 @@ impl Words for WordVector {
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two terms have no bits in common, so they can be added separately, and only the
-        // second depends on `b`.
+        // The two terms of `g` have no bits in common, so they can be added separately. Only the
+        // second term depends on `b`.
         // SAFETY: the CPU supports the instruction set.
         unsafe {
             self.add(Self(_mm256_andnot_si256(d.0, c.0)))
@@ -83,7 +83,8 @@ impl Words for WordVector {
         }
     }
 
-    /// Transposes two 8×8 matrices of words, by interleaving words, then pairs, then vector halves.
+    /// Transposes two 8×8 matrices of words, by interleaving words, then word pairs, then vector
+    /// halves.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.

@@ -77,7 +77,8 @@ impl Words for WordVector {
         unsafe { self.add_ternary_logic::<0b0011_1001>(b, c, d) }
     }
 
-    /// Transposes a 16×16 matrix of words, by interleaving words, then pairs, then vector quarters.
+    /// Transposes a 16×16 matrix of words, by interleaving words, then word pairs, then vector
+    /// quarters.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.

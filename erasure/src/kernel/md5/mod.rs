@@ -45,9 +45,9 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     fn lanes(&self) -> usize;
     /// Returns the minimum number of streams for which the kernel beats sequential hashing.
     fn min_streams(&self) -> usize;
-    /// Compresses each input into the corresponding MD5 state in `chains`. Panics unless there are
-    /// as many states as inputs, there are at most `lanes` inputs, and all inputs have the same
-    /// length, a multiple of 64.
+    /// Compresses each input into the corresponding MD5 state in `chains`. There must be one state
+    /// per input, and at most `lanes` inputs. All inputs must have the same length, a multiple of
+    /// 64. Panics otherwise.
     fn advance(&self, chains: &mut [Chain], inputs: &[&[u8]]);
 }
 
@@ -132,12 +132,14 @@ trait Words: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn add(self, other: Self) -> Self;
+    /// Rotates each word left by `LEFT` bits. `RIGHT` must be `32 - LEFT`.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self;
     /// Returns `self + f(b, c, d)`. The next three functions do the same for `g`, `h` and `i`. `b`
-    /// is the result of the previous step and is available last, so implementations minimize the
-    /// operations that depend on `b`.
+    /// is the result of the previous step, so it is the last operand to become available. For that
+    /// reason, implementations minimize the operations that depend on `b`.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
@@ -387,26 +389,30 @@ fn advance_padded_lanes(
         "MD5 input length is not a multiple of the block size"
     );
     let mut lane_chains = [Chain::default(); LANES_MAX];
-    let mut pointers = [first_input.as_ptr(); LANES_MAX];
-    for ((chain, pointer), (source_chain, input)) in lane_chains
+    let mut input_pointers = [first_input.as_ptr(); LANES_MAX];
+    for ((chain, pointer), (stream_chain, input)) in lane_chains
         .iter_mut()
-        .zip(&mut pointers)
+        .zip(&mut input_pointers)
         .zip(chains.iter().zip(inputs))
     {
-        *chain = *source_chain;
+        *chain = *stream_chain;
         *pointer = input.as_ptr();
     }
-    advance(&mut lane_chains, &pointers, first_input.len() / BLOCK_BYTES);
-    for (source_chain, chain) in chains.iter_mut().zip(lane_chains) {
-        *source_chain = chain;
+    advance(
+        &mut lane_chains,
+        &input_pointers,
+        first_input.len() / BLOCK_BYTES,
+    );
+    for (stream_chain, chain) in chains.iter_mut().zip(lane_chains) {
+        *stream_chain = chain;
     }
 }
 
 /// Defines the MD5 kernel for an instruction set. Generates two wrappers of the generic loop that
-/// enable the target features. The wrapper for the narrow vector type `$narrow` is used if the
-/// streams fit into its lanes, and the wrapper for the wide type `$wide` otherwise. `$min_streams`
-/// is the minimum number of streams for which the kernel pays off. The type `$kernel` must only be
-/// constructible if the CPU has the features.
+/// enable the target features. One wrapper uses the vector type `$narrow`, and runs if the streams
+/// fit into that type's lanes. Otherwise the wrapper that uses `$wide` runs. `$min_streams` is the
+/// minimum number of streams for which the kernel beats sequential hashing. The type `$kernel` must
+/// only be constructible if the CPU has the features.
 macro_rules! kernel {
     ($kernel:ident, $name:literal, $narrow:ty, $wide:ty, min_streams $min_streams:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?
@@ -443,12 +449,12 @@ macro_rules! kernel {
             }
 
             fn advance(&self, chains: &mut [$crate::kernel::md5::Chain], inputs: &[&[u8]]) {
-                let fits_narrow = inputs.len() <= <$narrow as $crate::kernel::md5::Words>::LANES;
+                let fits_narrow_vector = inputs.len() <= <$narrow as $crate::kernel::md5::Words>::LANES;
                 $crate::kernel::md5::advance_padded_lanes(self.lanes(), chains, inputs, |chains, inputs, block_count| {
                     // SAFETY: `self` proves CPU support; every pointer comes from a slice of
                     // `64 * block_count` bytes.
                     unsafe {
-                        if fits_narrow {
+                        if fits_narrow_vector {
                             advance_narrow(chains, inputs, block_count);
                         } else {
                             advance_wide(chains, inputs, block_count);

@@ -1,9 +1,9 @@
 //! Multi-stream MD5 with NEON: 16 streams in four vectors.
 //!
-//! Four vectors take no longer than one, because a single vector is limited by the latency of its
-//! dependent instructions. For up to four streams, general-purpose registers are twice as fast as
-//! NEON. Both results come from LLVM's models of Neoverse V2 and N1, and were not measured on
-//! hardware.
+//! Processing four vectors takes no longer than processing one, because a single vector is limited
+//! by the latency of its dependent instructions. For up to four streams, general-purpose registers
+//! are twice as fast as NEON. Both results come from LLVM's models of Neoverse V2 and N1, and were
+//! not measured on hardware.
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,
@@ -72,7 +72,7 @@ impl Words for WordVector {
         unsafe { self.add(Self(veorq_u32(c.0, vornq_u32(b.0, d.0)))) }
     }
 
-    /// Transposes four 4×4 matrices of words, by interleaving words, then pairs.
+    /// Transposes four 4×4 matrices of words, by interleaving words, then word pairs.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable; the
@@ -88,12 +88,12 @@ impl Words for WordVector {
                     lane += 1;
                 }
                 let [a, b, c, d] = rows;
-                let (even, odd) = (
+                let (even_words, odd_words) = (
                     [vtrn1q_u32(a, b), vtrn1q_u32(c, d)],
                     [vtrn2q_u32(a, b), vtrn2q_u32(c, d)],
                 );
-                let [first, third] = transpose_pairs(even);
-                let [second, fourth] = transpose_pairs(odd);
+                let [first, third] = transpose_pairs(even_words);
+                let [second, fourth] = transpose_pairs(odd_words);
                 (words[word], words[word + 1]) = (first, second);
                 (words[word + 2], words[word + 3]) = (third, fourth);
                 word += 4;
@@ -127,7 +127,7 @@ impl Words for WordVector {
     }
 }
 
-/// Returns the low word pairs of both vectors, and their high pairs.
+/// Returns one vector with the low halves of `a` and `b`, and one with their high halves.
 ///
 /// # Safety
 /// The CPU must support NEON.

@@ -91,8 +91,8 @@ impl<const N: usize> Words for Lanes<N> {
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two terms have no bits in common, so they can be added separately, and only the
-        // second depends on `b`.
+        // The two terms of `g` have no bits in common, so they can be added separately. Only the
+        // second term depends on `b`.
         // SAFETY: uses only portable instructions.
         unsafe { self.add(d.and_not(c)).optimization_barrier().add(d.and(b)) }
     }

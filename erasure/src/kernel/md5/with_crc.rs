@@ -13,8 +13,8 @@ use crate::kernel::x86::crc64::{fold_constants, reduce_to_crc};
 /// Bytes folded into the CRC per step.
 const FOLD_BYTES: usize = size_of::<__m128i>();
 
-/// Compresses the stream's whole blocks, of which there must be at least one. Also continues the
-/// CRC-64/NVME `previous_crc` over those blocks, and returns the new CRC.
+/// Compresses the whole blocks of `input`, which must contain at least one block. Also continues
+/// the CRC-64/NVME `previous_crc` over those blocks, and returns the new CRC.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.
@@ -26,7 +26,7 @@ pub(super) unsafe fn compress_and_fold_crc(
 ) -> u64 {
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut chains = [*chain; LANES_MAX];
-    let constants = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
+    let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // To continue the previous CRC, XOR it into the first bytes of the input.
     let (mut crc_state, mut initial_crc) = (
         _mm_setzero_si128(),
@@ -38,8 +38,8 @@ pub(super) unsafe fn compress_and_fold_crc(
         for chunk in block.chunks_exact(FOLD_BYTES) {
             // SAFETY: the chunk has 16 bytes, and the load needs no alignment.
             let data = unsafe { _mm_loadu_si128(chunk.as_ptr().cast()) };
-            let low_product = _mm_clmulepi64_si128::<0x00>(crc_state, constants);
-            let high_product = _mm_clmulepi64_si128::<0x11>(crc_state, constants);
+            let low_product = _mm_clmulepi64_si128::<0x00>(crc_state, fold_constant_vector);
+            let high_product = _mm_clmulepi64_si128::<0x11>(crc_state, fold_constant_vector);
             crc_state = _mm_xor_si128(
                 _mm_xor_si128(low_product, high_product),
                 _mm_xor_si128(data, initial_crc),

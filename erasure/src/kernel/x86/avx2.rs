@@ -16,13 +16,13 @@ use crate::kernel::x86::crc256::{self, Folded};
 #[derive(Debug)]
 pub(super) struct Avx2 {
     /// Whether the CPU also supports VPCLMULQDQ.
-    carryless: bool,
+    has_carryless_multiply: bool,
 }
 
 impl Avx2 {
     pub(super) fn detect() -> Option<Self> {
         is_x86_feature_detected!("avx2").then(|| Self {
-            carryless: crc256::detect(),
+            has_carryless_multiply: crc256::detect(),
         })
     }
 }
@@ -52,10 +52,12 @@ impl Vector for V {
     unsafe fn multiply(self, [low, high]: [__m256i; 2]) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
-            let mask = _mm256_set1_epi8(15);
-            let low = _mm256_shuffle_epi8(low, _mm256_and_si256(self.0, mask));
-            let high =
-                _mm256_shuffle_epi8(high, _mm256_and_si256(_mm256_srli_epi64::<4>(self.0), mask));
+            let nibble_mask = _mm256_set1_epi8(15);
+            let low = _mm256_shuffle_epi8(low, _mm256_and_si256(self.0, nibble_mask));
+            let high = _mm256_shuffle_epi8(
+                high,
+                _mm256_and_si256(_mm256_srli_epi64::<4>(self.0), nibble_mask),
+            );
             Self(_mm256_xor_si256(low, high))
         }
     }
@@ -81,7 +83,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `destination` is
-        // a multiple of 32.
+        // aligned to 32 bytes.
         unsafe { _mm256_stream_si256(destination.cast(), self.0) };
     }
 
@@ -101,5 +103,5 @@ impl crc256::Register256 for V {
 
 kernel!(
     Avx2, "avx2", #[target_feature(enable = "avx2")];
-    carryless, #[target_feature(enable = "avx2,vpclmulqdq,pclmulqdq")]
+    has_carryless_multiply, #[target_feature(enable = "avx2,vpclmulqdq,pclmulqdq")]
 );

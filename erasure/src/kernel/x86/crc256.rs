@@ -54,7 +54,7 @@ impl<V: Register256> Checksum<V> for Folded {
     unsafe fn finish(self, state: __m256i) -> u64 {
         const FINAL_CONSTANTS: [[i64; 2]; 2] =
             [crc64::fold_constants(128), crc64::fold_constants(0)];
-        // SAFETY: the CPU supports the instruction set; PCLMULQDQ and SSE2 come with it.
+        // SAFETY: the CPU supports the instruction set; that implies PCLMULQDQ and SSE2.
         unsafe {
             let folded_state =
                 fold_step(state, from_lanes(FINAL_CONSTANTS), _mm256_setzero_si256());

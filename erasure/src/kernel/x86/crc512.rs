@@ -53,7 +53,7 @@ impl<V: Register512> Checksum<V> for Folded {
             crc64::fold_constants(128),
             crc64::fold_constants(0),
         ];
-        // SAFETY: the CPU supports the instruction set; PCLMULQDQ and SSE2 come with it.
+        // SAFETY: the CPU supports the instruction set; that implies PCLMULQDQ and SSE2.
         unsafe {
             crc64::reduce_to_crc(xor_lanes(fold_step(
                 state,
@@ -100,13 +100,13 @@ pub(in crate::kernel) unsafe fn fold_step(
 pub(in crate::kernel) unsafe fn xor_lanes(lanes: __m512i) -> __m128i {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let halves = _mm256_xor_si256(
+        let xor_of_halves = _mm256_xor_si256(
             _mm512_castsi512_si256(lanes),
             _mm512_extracti64x4_epi64::<1>(lanes),
         );
         _mm_xor_si128(
-            _mm256_castsi256_si128(halves),
-            _mm256_extracti128_si256::<1>(halves),
+            _mm256_castsi256_si128(xor_of_halves),
+            _mm256_extracti128_si256::<1>(xor_of_halves),
         )
     }
 }

@@ -3,16 +3,16 @@
 //! A message of any length is folded into one vector that has the same remainder modulo the
 //! polynomial. The caller keeps that vector in a register.
 //!
-//! As in the CRC itself, values are bit-reflected: the first bit of the message, which has the
-//! highest power, is bit 0 of the first byte. The carry-less product of two reflected numbers is
-//! off by one bit position. The `- 1` in each exponent compensates for this (Gopal et al., "Fast
-//! CRC Computation for Generic Polynomials Using PCLMULQDQ", 2009).
+//! As in the CRC itself, values are bit-reflected: bit 0 of the first byte is the first bit of the
+//! message, and is the coefficient of the highest power. The carry-less product of two reflected
+//! numbers is off by one bit position. The `- 1` in each exponent compensates for this (Gopal et
+//! al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ", 2009).
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_unpackhi_epi64,
 };
 
-/// The polynomial, reflected.
+/// The CRC-64/NVME polynomial, bit-reflected.
 const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
 /// Returns `value · x^power` modulo the polynomial. `power` may be negative. Bit 63 is the
@@ -44,8 +44,9 @@ pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     ]
 }
 
-/// Returns the initial folding state. This is the CRC's initial value (all ones, XORed into the
-/// first 8 bytes), shifted back by `vector_bits` bits so that the first fold moves it into place.
+/// Returns the initial folding state. The CRC's initial value is all ones, XORed into the first 8
+/// bytes. That value is shifted back by `vector_bits` bits here, so that the first fold moves it
+/// into place.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     multiply_by_x_power(u64::MAX, -vector_bits).cast_signed()
 }

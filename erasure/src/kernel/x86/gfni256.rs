@@ -15,14 +15,14 @@ use crate::kernel::x86::crc256::{self, Folded};
 #[derive(Debug)]
 pub(super) struct Gfni256 {
     /// Whether the CPU also supports VPCLMULQDQ.
-    carryless: bool,
+    has_carryless_multiply: bool,
 }
 
 impl Gfni256 {
     pub(super) fn detect() -> Option<Self> {
         let is_supported = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("gfni");
         is_supported.then(|| Self {
-            carryless: crc256::detect(),
+            has_carryless_multiply: crc256::detect(),
         })
     }
 }
@@ -67,7 +67,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `destination` is
-        // a multiple of 32.
+        // aligned to 32 bytes.
         unsafe { _mm256_stream_si256(destination.cast(), self.0) };
     }
 
@@ -87,5 +87,5 @@ impl crc256::Register256 for V {
 
 kernel!(
     Gfni256, "gfni256", #[target_feature(enable = "avx2,gfni")];
-    carryless, #[target_feature(enable = "avx2,gfni,vpclmulqdq,pclmulqdq")]
+    has_carryless_multiply, #[target_feature(enable = "avx2,gfni,vpclmulqdq,pclmulqdq")]
 );

@@ -15,7 +15,7 @@ use crate::kernel::x86::crc512::{self, Folded};
 #[derive(Debug)]
 pub(super) struct Gfni512 {
     /// Whether the CPU also supports VPCLMULQDQ.
-    carryless: bool,
+    has_carryless_multiply: bool,
 }
 
 impl Gfni512 {
@@ -24,7 +24,7 @@ impl Gfni512 {
             && is_x86_feature_detected!("avx512bw")
             && is_x86_feature_detected!("gfni");
         is_supported.then(|| Self {
-            carryless: is_x86_feature_detected!("vpclmulqdq")
+            has_carryless_multiply: is_x86_feature_detected!("vpclmulqdq")
                 && is_x86_feature_detected!("pclmulqdq"),
         })
     }
@@ -70,7 +70,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 64 bytes are writable, and `destination` is
-        // a multiple of 64.
+        // aligned to 64 bytes.
         unsafe { _mm512_stream_si512(destination.cast(), self.0) };
     }
 
@@ -90,7 +90,7 @@ impl crc512::Register512 for V {
 
 kernel!(
     Gfni512, "gfni512", #[target_feature(enable = "avx512f,avx512bw,gfni")];
-    carryless, #[target_feature(enable = "avx512f,avx512bw,gfni,vpclmulqdq,pclmulqdq")]
+    has_carryless_multiply, #[target_feature(enable = "avx512f,avx512bw,gfni,vpclmulqdq,pclmulqdq")]
 );
 
 #[cfg(test)]
@@ -101,7 +101,10 @@ mod tests {
 
     #[test]
     fn folded_crcs_match_a_separate_pass() {
-        let Some(Gfni512 { carryless }) = Gfni512::detect() else {
+        let Some(Gfni512 {
+            has_carryless_multiply,
+        }) = Gfni512::detect()
+        else {
             return;
         };
         for cache_lines in [1, 2, 3, 61, 256] {
@@ -116,21 +119,19 @@ mod tests {
                     .collect()
             });
             let data = data.each_ref().map(|shard| &shard[..]);
-            for carryless in [false, carryless] {
+            for has_carryless_multiply in [false, has_carryless_multiply] {
                 let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_lines * 64]);
                 let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-                let checksums = Gfni512 { carryless }.encode_block(
-                    &data,
-                    &mut outputs,
-                    0..cache_lines * 64,
-                    true,
-                );
+                let checksums = Gfni512 {
+                    has_carryless_multiply,
+                }
+                .encode_block(&data, &mut outputs, 0..cache_lines * 64, true);
                 let shards = data
                     .into_iter()
                     .chain(parity.iter().map(|shard| &shard[..]));
                 assert!(
                     shards.map(crc64).eq(checksums),
-                    "CRC mismatch for shards of {cache_lines} cache lines (VPCLMULQDQ: {carryless})"
+                    "CRC mismatch for shards of {cache_lines} cache lines (VPCLMULQDQ: {has_carryless_multiply})"
                 );
             }
         }
