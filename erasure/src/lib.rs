@@ -1,22 +1,22 @@
 //! tenfour's 10+4 Reed-Solomon code, with SIMD kernels, checksums and stripe geometry.
 //!
 //! A stripe has 10 data shards and 4 parity shards of equal length, any 10 of which can reconstruct
-//! the others. With every kernel, the output is byte-for-byte that of `reed-solomon-erasure`'s
-//! `galois_8` (GF(2^8) over 0x11d, systematic Vandermonde).
+//! the others. Every kernel produces the same bytes as `reed-solomon-erasure`'s `galois_8` code
+//! (GF(2^8) over 0x11d, systematic Vandermonde).
 //!
-//! Start at [`Codec`] in `codec`; [`best`] returns the fastest one for this machine. `kernel` has
-//! the SIMD code, and [`geometry`] the layout of data in a stripe. [`encode_shortened`] and
-//! [`reconstruct_shortened`] handle stripes with fewer data shards.
+//! Start at [`Codec`] in `codec`; [`best`] returns the fastest codec for this machine. `kernel` has
+//! the SIMD code, and [`geometry`] describes the layout of data in a stripe. [`encode_shortened`]
+//! and [`reconstruct_shortened`] handle stripes with fewer data shards.
 //!
-//! The crate also computes checksums of the data: block CRCs, in the encoding pass, and
+//! The crate also computes two kinds of checksums: block CRCs (in the same pass as the parity) and
 //! multi-stream MD5.
 //!
 //! The crate deliberately has no I/O, GPU code, knowledge of nodes, buffer management or threads:
 //! callers supply the memory, and each call runs on one core.
 //!
 //! Invariant: no length, alignment or set of lost shards causes a panic. Invalid calls return a
-//! [`CodecError`] without writing any output, except when the input turns out to be corrupt
-//! ([`CodecError::BadShard`]).
+//! [`CodecError`] without writing any output. Only corrupt input ([`CodecError::BadShard`]) can
+//! leave partial output.
 //!
 //! # Example
 //!

@@ -5,7 +5,7 @@
 //! streams should therefore update them together ([`Md5Lanes::update`]). MD5 provides no security
 //! here; BLAKE3 protects against tampering.
 //!
-//! Threads and queues are left to the caller. Invariant: the digest is that of RFC 1321, however
+//! Threads and queues are left to the caller. Invariant: the digest follows RFC 1321, no matter how
 //! the input is split or interleaved with other streams.
 
 use std::fmt;
@@ -18,7 +18,7 @@ use crate::kernel::md5::{self as kernel, BLOCK_BYTES, Chain, Kernel, LANES_MAX};
 pub struct Md5 {
     chain: Chain,
     /// Buffers the `total_bytes % 64` bytes after the last whole block.
-    tail: [u8; BLOCK_BYTES],
+    partial_block: [u8; BLOCK_BYTES],
     total_bytes: u64,
 }
 
@@ -29,7 +29,7 @@ impl Md5 {
         let chain = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
         Self {
             chain,
-            tail: [0; BLOCK_BYTES],
+            partial_block: [0; BLOCK_BYTES],
             total_bytes: 0,
         }
     }
@@ -95,27 +95,28 @@ impl Md5 {
     }
 
     /// Appends bytes to the buffered partial block, if there is one, and hashes that block once it
-    /// is full. Returns the unconsumed bytes. If any are returned, no partial block is buffered.
+    /// is full. Returns the unconsumed bytes. If the result is not empty, no partial block remains
+    /// buffered.
     fn fill_partial_block<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let buffered_len = self.partial_block_len();
         if buffered_len == 0 {
             return bytes;
         }
         let (consumed_bytes, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered_len));
-        self.tail[buffered_len..buffered_len + consumed_bytes.len()]
+        self.partial_block[buffered_len..buffered_len + consumed_bytes.len()]
             .copy_from_slice(consumed_bytes);
         self.total_bytes = self.total_bytes.wrapping_add(consumed_bytes.len() as u64);
         if self.partial_block_len() == 0 && !consumed_bytes.is_empty() {
-            kernel::compress(&mut self.chain, &self.tail);
+            kernel::compress(&mut self.chain, &self.partial_block);
         }
         rest
     }
 
-    /// Buffers `rest`, which must be shorter than a block. If `rest` is not empty, no partial block
-    /// may be buffered yet.
+    /// Buffers `rest` as the new partial block. `rest` must be shorter than a block, and must be
+    /// empty if a partial block is already buffered.
     fn start_partial_block(&mut self, rest: &[u8]) {
         if !rest.is_empty() {
-            self.tail[..rest.len()].copy_from_slice(rest);
+            self.partial_block[..rest.len()].copy_from_slice(rest);
             self.total_bytes = self.total_bytes.wrapping_add(rest.len() as u64);
         }
     }
@@ -222,21 +223,22 @@ impl Md5Lanes {
         }
     }
 
-    /// Selects up to one stream per lane, and hashes the same number of blocks of each: as many as
-    /// the shortest selected input has. Returns false if no stream has a whole block left.
+    /// Selects up to one stream per lane, and hashes the same number of blocks from each. That
+    /// number is limited by the shortest selected input. Returns false if no stream has a whole
+    /// block left.
     fn advance_streams(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole_block_bytes = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
-        let has_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
+        let has_whole_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
         let mut selected_streams: Vec<_> = streams
             .iter_mut()
-            .filter(has_block)
+            .filter(has_whole_block)
             .take(self.lanes())
             .collect();
         let stream_count = selected_streams.len();
         match selected_streams.as_mut_slice() {
             [] => false,
-            // With too few streams for the SIMD kernel to pay off, hash the first stream on its
-            // own.
+            // There are too few streams for the SIMD kernel to be faster, so hash the first stream
+            // on its own.
             [(md5, bytes), other_streams @ ..]
                 if other_streams.len() + 1 < self.kernel.min_streams() =>
             {
@@ -246,7 +248,7 @@ impl Md5Lanes {
                 true
             }
             selected_streams => {
-                let common_bytes = selected_streams
+                let bytes_per_stream = selected_streams
                     .iter()
                     .map(|(_, bytes)| whole_block_bytes(bytes))
                     .min()
@@ -258,14 +260,14 @@ impl Md5Lanes {
                     .zip(&mut inputs)
                     .zip(&mut *selected_streams)
                 {
-                    (*input, *bytes) = bytes.split_at(common_bytes);
+                    (*input, *bytes) = bytes.split_at(bytes_per_stream);
                     *chain = md5.chain;
                 }
                 self.kernel
                     .advance(&mut chains[..stream_count], &inputs[..stream_count]);
                 for (chain, (md5, _)) in chains.into_iter().zip(selected_streams) {
                     md5.chain = chain;
-                    md5.total_bytes = md5.total_bytes.wrapping_add(common_bytes as u64);
+                    md5.total_bytes = md5.total_bytes.wrapping_add(bytes_per_stream as u64);
                 }
                 true
             }
@@ -275,13 +277,13 @@ impl Md5Lanes {
 
 #[cfg(test)]
 mod tests {
-    use ::md5::{Digest as _, Md5 as Reference};
+    use ::md5::{Digest as _, Md5 as ReferenceMd5};
     use proptest::prelude::*;
 
     use super::*;
 
-    fn reference(bytes: &[u8]) -> [u8; 16] {
-        Reference::digest(bytes).into()
+    fn reference_digest(bytes: &[u8]) -> [u8; 16] {
+        ReferenceMd5::digest(bytes).into()
     }
 
     fn test_bytes(length: usize, seed: u64) -> Vec<u8> {
@@ -318,7 +320,7 @@ mod tests {
             let bytes = test_bytes(length, 1);
             let mut md5 = Md5::new();
             md5.update(&bytes);
-            assert_eq!(md5.finish(), reference(&bytes), "{length} bytes");
+            assert_eq!(md5.finish(), reference_digest(&bytes), "{length} bytes");
         }
     }
 
@@ -336,15 +338,15 @@ mod tests {
                     .map(|stream| test_bytes(64 * 7, stream as u64))
                     .collect();
                 let mut streams = vec![Md5::new(); stream_count];
-                let mut jobs: Vec<_> = streams
+                let mut stream_updates: Vec<_> = streams
                     .iter_mut()
                     .zip(inputs.iter().map(Vec::as_slice))
                     .collect();
-                kernel.update(&mut jobs);
+                kernel.update(&mut stream_updates);
                 for (md5, input) in streams.into_iter().zip(&inputs) {
                     assert_eq!(
                         md5.finish(),
-                        reference(input),
+                        reference_digest(input),
                         "kernel {} computed a wrong digest with {stream_count} streams",
                         kernel.name()
                     );
@@ -362,7 +364,7 @@ mod tests {
             for chunk in [&bytes[..a.min(b)], &bytes[a.min(b)..a.max(b)], &bytes[a.max(b)..]] {
                 crc = md5.update_with_crc(chunk, crc);
             }
-            prop_assert_eq!((md5.finish(), crc), (reference(&bytes), crc64(&bytes)));
+            prop_assert_eq!((md5.finish(), crc), (reference_digest(&bytes), crc64(&bytes)));
         }
 
         #[test]
@@ -374,7 +376,7 @@ mod tests {
             for pair in offsets.windows(2) {
                 md5.update(&bytes[pair[0]..pair[1]]);
             }
-            prop_assert_eq!(md5.finish(), reference(&bytes));
+            prop_assert_eq!(md5.finish(), reference_digest(&bytes));
         }
 
         #[test]
@@ -388,17 +390,17 @@ mod tests {
                     lengths.iter().enumerate().map(|(stream, chunk_lengths)| test_bytes(chunk_lengths.iter().sum(), seed ^ stream as u64)).collect();
                 let mut offsets = vec![0; lengths.len()];
                 for round in 0..5 {
-                    let mut jobs = Vec::new();
+                    let mut stream_updates = Vec::new();
                     for ((md5, input), (chunk_lengths, offset)) in streams.iter_mut().zip(&inputs).zip(lengths.iter().zip(&mut offsets)) {
                         if let Some(length) = chunk_lengths.get(round) {
-                            jobs.push((md5, &input[*offset..*offset + length]));
+                            stream_updates.push((md5, &input[*offset..*offset + length]));
                             *offset += length;
                         }
                     }
-                    lanes.update(&mut jobs);
+                    lanes.update(&mut stream_updates);
                 }
                 for (md5, input) in streams.into_iter().zip(&inputs) {
-                    prop_assert_eq!(md5.finish(), reference(input), "{}", lanes.name());
+                    prop_assert_eq!(md5.finish(), reference_digest(input), "{}", lanes.name());
                 }
             }
         }

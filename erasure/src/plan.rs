@@ -1,8 +1,8 @@
 //! Computes the coefficients with which lost shards are reconstructed.
 //!
-//! Only lost *data* shards need a matrix inversion, of at most 4×4. Plans are not cached, because
-//! the inversion takes well under a microsecond. Locking a cache of the 1,471 loss patterns would
-//! take longer.
+//! Only lost *data* shards need a matrix inversion, and that matrix is at most 4×4. Plans are not
+//! cached, because the inversion takes well under a microsecond. Taking the lock of a cache for the
+//! 1,471 loss patterns would take longer.
 //!
 //! Invariant: a plan exists whenever at least 10 shards are present (the code is MDS). All loss
 //! patterns are tested.
@@ -51,7 +51,7 @@ impl Plan {
             "a reconstruction needs at least 10 present shards"
         );
 
-        let inverse = invert_matrix(lost_data, parity_rows);
+        let inverse = invert_parity_submatrix(lost_data, parity_rows);
         let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
         for (coefficients, shard_index) in combine.iter_mut().zip(requested) {
             *coefficients = syndrome_coefficients(*shard_index, lost_data, parity_rows, &inverse);
@@ -115,14 +115,14 @@ pub(crate) const CORRECTION_TERM_COUNT: usize = 5;
 ///
 /// Number the pairs from 7 (shards 0 and 1) down to 1 (shards 12 and 13). For the pair of shards
 /// `2k` and `2k + 1`, let `a` be the sum of its two shards. Let `m` be its second shard, or its
-/// surviving shard if one is lost. Each pair has two GF(256) weights, with
-/// `weights(x ^ y) = weights(x) ^ weights(y)` for pair numbers `x` and `y`. For each of the two
-/// weights, every stripe satisfies `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0`, summed
-/// over all pairs.
+/// surviving shard if one is lost. Each pair has two GF(256) weights, with `weights(x ^ y) =
+/// weights(x) ^ weights(y)` for pair numbers `x` and `y`. For each of the two weights, every stripe
+/// satisfies the two equations `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0`, summed over
+/// all pairs.
 ///
-/// The correction of a lost shard is its pair's `a`. Solving these equations expresses the four
-/// corrections in five known terms: the `a` of each of the three intact pairs, and the two sums of
-/// `weight · m` over all seven pairs.
+/// The correction of a lost shard is its pair's `a`. The equations give the four corrections as
+/// linear combinations of five known terms. Three terms are the `a` values of the intact pairs. The
+/// other two are the sums of `weight · m` over all seven pairs, one sum per weight.
 ///
 /// Those two sums can be computed without a table of weights. Choose three pair numbers as a basis,
 /// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number.
@@ -131,8 +131,8 @@ pub(crate) const CORRECTION_TERM_COUNT: usize = 5;
 /// first and the second partial sum.
 #[derive(Debug)]
 pub(crate) struct PartnerPlan {
-    /// The second shards of the intact pairs, then their first shards, then the partners of the
-    /// lost shards.
+    /// Indices of the source shards: the second shard of each intact pair, then the first shard of
+    /// each intact pair, then the partner of each lost shard.
     pub sources: [usize; DATA_SHARDS],
     /// For each partner, the position of its lost shard in the list of requested shards.
     pub output_indexes: [usize; PARITY_SHARDS],
@@ -143,7 +143,7 @@ pub(crate) struct PartnerPlan {
     /// The weights of the third basis number, expressed as a combination of the weights of the
     /// first two.
     pub third_basis_coefficients: [u8; 2],
-    /// Coefficients of the terms, one row per partner.
+    /// Coefficients of the five correction terms, one row per partner.
     pub rows: [[u8; CORRECTION_TERM_COUNT]; PARITY_SHARDS],
 }
 
@@ -237,22 +237,22 @@ fn weights(pair_number: usize) -> [u8; 2] {
 /// always exists, because the weights of different pairs are linearly independent.
 fn solve_linear_combination(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     let determinant = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
-    let scale = invert(determinant(a, b));
+    let inverse_scale = invert(determinant(a, b));
     [
-        multiply(scale, determinant(c, b)),
-        multiply(scale, determinant(a, c)),
+        multiply(inverse_scale, determinant(c, b)),
+        multiply(inverse_scale, determinant(a, c)),
     ]
 }
 
 /// Collects up to four indices, and returns them with their count.
 fn collect_indexes(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
-    let mut array = [0; PARITY_SHARDS];
-    let mut length = 0;
-    for (slot, index) in array.iter_mut().zip(indexes) {
+    let mut collected_indexes = [0; PARITY_SHARDS];
+    let mut count = 0;
+    for (slot, index) in collected_indexes.iter_mut().zip(indexes) {
         *slot = index;
-        length += 1;
+        count += 1;
     }
-    (array, length)
+    (collected_indexes, count)
 }
 
 /// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard equals
@@ -280,7 +280,7 @@ fn syndrome_coefficients(
     coefficients
 }
 
-/// Converts a syndrome combination into coefficients over the ten source shards.
+/// Converts a row of syndrome coefficients into coefficients over the ten source shards.
 fn to_source_coefficients(
     coefficients: &[u8; PARITY_SHARDS],
     sources: &[usize; DATA_SHARDS],
@@ -296,7 +296,7 @@ fn to_source_coefficients(
 /// Inverts the submatrix of the parity matrix with rows `parity_rows` and columns `lost_data`, by
 /// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
 /// parity matrix is nonsingular.
-fn invert_matrix(lost_data: &[usize], parity_rows: &[usize]) -> SquareMatrix {
+fn invert_parity_submatrix(lost_data: &[usize], parity_rows: &[usize]) -> SquareMatrix {
     let size = lost_data.len();
     let mut submatrix: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
     let mut inverse: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
@@ -307,10 +307,13 @@ fn invert_matrix(lost_data: &[usize], parity_rows: &[usize]) -> SquareMatrix {
         inverse[row][row] = 1;
     }
     for pivot in 0..size {
-        let scale = invert(submatrix[pivot][pivot]);
-        debug_assert_ne!(scale, 0, "leading minors of an MDS matrix are nonzero");
-        submatrix[pivot] = submatrix[pivot].map(|value| multiply(value, scale));
-        inverse[pivot] = inverse[pivot].map(|value| multiply(value, scale));
+        let inverse_scale = invert(submatrix[pivot][pivot]);
+        debug_assert_ne!(
+            inverse_scale, 0,
+            "zero pivot while inverting a parity submatrix"
+        );
+        submatrix[pivot] = submatrix[pivot].map(|value| multiply(value, inverse_scale));
+        inverse[pivot] = inverse[pivot].map(|value| multiply(value, inverse_scale));
         for row in (0..size).filter(|row| *row != pivot) {
             let factor = submatrix[row][pivot];
             for column in 0..size {

@@ -1,7 +1,7 @@
 //! Shortened stripes, which have fewer than ten data shards.
 //!
 //! The omitted data shards count as zeros. These functions supply the zeros and call an ordinary
-//! [`Codec`], so every kernel, and the GPU, handles every [`Shape`].
+//! [`Codec`], so all CPU kernels and the GPU support every [`Shape`].
 
 use std::sync::LazyLock;
 
@@ -11,8 +11,8 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MAX, TOTAL_S
 use crate::checksum::BlockSums;
 use crate::codec::{Codec, CodecError};
 
-/// Returns an omitted shard. If `shard_bytes` exceeds `SHARD_BYTES_MAX`, the result is empty, which
-/// codecs reject.
+/// Returns the zeros that replace an omitted data shard. If `shard_bytes` exceeds
+/// `SHARD_BYTES_MAX`, the result is empty, so that the codec returns an error.
 fn zero_shard(shard_bytes: usize) -> &'static [u8] {
     static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; SHARD_BYTES_MAX]);
     ZEROS.get(..shard_bytes).unwrap_or_default()
@@ -33,9 +33,9 @@ pub fn encode_shortened(
     codec.encode(&data, parity, sums)
 }
 
-/// Like [`Codec::reconstruct`], for a stripe of any shape: as many shards as it has data shards are
-/// enough. Parity keeps the indexes 10 to 13, and the entries of `present` for omitted shards are
-/// ignored. Errors count the omitted shards as present.
+/// Like [`Codec::reconstruct`], for a stripe of any shape. A stripe with k data shards needs any k
+/// shards. The parity shards keep the indexes 10 to 13, and the entries of `present` for omitted
+/// shards are ignored. The shard count in [`CodecError::TooFewShards`] includes the omitted shards.
 pub fn reconstruct_shortened(
     codec: &dyn Codec,
     shape: Shape,

@@ -80,14 +80,14 @@ fn check_rebuild(
 
 #[test]
 fn every_codec_rebuilds_all_1471_loss_patterns() {
-    let masks: Vec<u32> = (0..1 << 14)
+    let lost_masks: Vec<u32> = (0..1 << 14)
         .filter(|mask: &u32| mask.count_ones() <= 4)
         .collect();
-    assert_eq!(masks.len(), 1471);
+    assert_eq!(lost_masks.len(), 1471);
     for shard_bytes in [64, 64 * 3, 64 * 17, 8192 + 64, 64 * 301] {
         let stripe = random_stripe(shard_bytes, shard_bytes as u64);
         for codec in all() {
-            for mask in &masks {
+            for mask in &lost_masks {
                 check_rebuild(&*codec, &stripe, *mask, &lost_indices(*mask), 0);
             }
         }
@@ -100,7 +100,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     let mut pattern_count = 0;
     for shape in Shape::all() {
         let is_stored = |shard: usize| !(shape.data_shards()..10).contains(&shard);
-        // The omitted shards keep their random bytes, which must have no effect.
+        // The omitted shards keep their random bytes, to check that those bytes are ignored.
         let mut stripe = random_stripe(SHARD_BYTES, shape.data_shards() as u64);
         let mut expected = stripe.clone();
         expected[shape.data_shards()..10]
@@ -205,7 +205,7 @@ fn rebuilds_a_subset_of_lost_shards() {
 }
 
 /// Returns the shards with their checksums, omitting the shards in `lost_mask`.
-fn sources<'a>(
+fn sources_with_checksums<'a>(
     stripe: &'a Stripe,
     checksums: &'a [BlockSums; 14],
     lost_mask: u32,
@@ -240,7 +240,7 @@ fn verified_reconstruction_handles_all_loss_patterns() {
                     .collect();
                 codec
                     .reconstruct_verified(
-                        &sources(&stripe, &checksums, mask),
+                        &sources_with_checksums(&stripe, &checksums, mask),
                         &mut shards_to_rebuild,
                     )
                     .unwrap();
@@ -286,7 +286,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
                     sums: BlockSums::new(),
                 }];
                 match codec.reconstruct_verified(
-                    &sources(&damaged_stripe, &checksums, mask),
+                    &sources_with_checksums(&damaged_stripe, &checksums, mask),
                     &mut shards_to_rebuild,
                 ) {
                     Ok(()) => break,
@@ -313,7 +313,8 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 "{} reported {bad_blocks:?}",
                 codec.name()
             );
-            // With only ten shards present, the corrupt one must be read.
+            // With only ten shards present, the codec has to read the corrupt shard and must report
+            // it.
             let other_lost_indices: Vec<usize> = (0..14)
                 .filter(|shard| *shard != bad_index && *shard != lost_index)
                 .take(3)
@@ -327,7 +328,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 sums: BlockSums::new(),
             }];
             let result = codec.reconstruct_verified(
-                &sources(&damaged_stripe, &checksums, mask),
+                &sources_with_checksums(&damaged_stripe, &checksums, mask),
                 &mut shards_to_rebuild,
             );
             assert_eq!(
@@ -347,7 +348,8 @@ fn verified_reconstruction_reports_the_bad_shard() {
             bytes: &mut buffer,
             sums: BlockSums::new(),
         }];
-        let mut present_shards = sources(&original_stripe, &checksums, 0b11_1000_0000_0001);
+        let mut present_shards =
+            sources_with_checksums(&original_stripe, &checksums, 0b11_1000_0000_0001);
         present_shards[4] = Some(Source {
             bytes: &original_stripe[4],
             sums: &checksums[4][..2],
@@ -365,14 +367,14 @@ fn verified_reconstruction_reports_the_bad_shard() {
 #[test]
 fn update_adjusts_parity_for_changed_shard() {
     for (shard_bytes, misalignment) in [(64, 0), (64 * 9, 1), (64 * 131, 37)] {
-        let (old_stripe, other_stripe) = (
+        let (old_stripe, replacement_stripe) = (
             random_stripe(shard_bytes, 29),
             random_stripe(shard_bytes, 31),
         );
         for codec in all() {
             for index in 0..10 {
                 let mut new_stripe = old_stripe.clone();
-                new_stripe[index].clone_from(&other_stripe[index]);
+                new_stripe[index].clone_from(&replacement_stripe[index]);
                 ReedSolomon::new(10, 4)
                     .unwrap()
                     .encode(&mut new_stripe[..])
@@ -521,16 +523,16 @@ proptest! {
     #[test]
     fn codecs_handle_any_length_and_alignment(
         cache_lines in 1..600_usize,
-        skews in any::<[u8; 14]>(),
-        losses in prop::collection::btree_set(0..14_usize, 0..=4),
-        skew in 0..70_usize,
+        shard_misalignments in any::<[u8; 14]>(),
+        lost_shard_set in prop::collection::btree_set(0..14_usize, 0..=4),
+        misalignment in 0..70_usize,
         seed in any::<u64>(),
     ) {
         let stripe = random_stripe(cache_lines * 64, seed);
-        let mask = losses.iter().fold(0, |mask, shard| mask | 1 << shard);
+        let mask = lost_shard_set.iter().fold(0, |mask, shard| mask | 1 << shard);
         for codec in all() {
-            check_encode(&*codec, &stripe, skews.map(|skew| usize::from(skew % 70)), seed % 2 == 0);
-            check_rebuild(&*codec, &stripe, mask, &lost_indices(mask), skew);
+            check_encode(&*codec, &stripe, shard_misalignments.map(|misalignment| usize::from(misalignment % 70)), seed % 2 == 0);
+            check_rebuild(&*codec, &stripe, mask, &lost_indices(mask), misalignment);
         }
     }
 
@@ -581,15 +583,18 @@ fn invalid_calls_return_specific_errors() {
             encode([&[0; 65]; 10]),
             Err(CodecError::ShardBytes { shard_bytes: 65 })
         );
-        let unequal_error = |index, found_bytes, expected_bytes| CodecError::UnequalShards {
+        let unequal_shards_error = |index, found_bytes, expected_bytes| CodecError::UnequalShards {
             index,
             expected_bytes,
             found_bytes,
         };
-        assert_eq!(encode([&[0; 64]; 10]), Err(unequal_error(10, 128, 64)));
+        assert_eq!(
+            encode([&[0; 64]; 10]),
+            Err(unequal_shards_error(10, 128, 64))
+        );
         let mut data = data_shards(&original_stripe);
         data[7] = &data[7][..64];
-        assert_eq!(encode(data), Err(unequal_error(7, 64, 128)));
+        assert_eq!(encode(data), Err(unequal_shards_error(7, 64, 128)));
 
         let present_shards: [Option<&[u8]>; 14] =
             std::array::from_fn(|shard| (shard > 3).then_some(&original_stripe[shard][..]));
@@ -597,10 +602,10 @@ fn invalid_calls_return_specific_errors() {
         let mut reconstruct = |present, requested_index| {
             codec.reconstruct(&present, &mut [(requested_index, &mut output[..])])
         };
-        let mut nine_present = present_shards;
-        nine_present[5] = None;
+        let mut nine_present_shards = present_shards;
+        nine_present_shards[5] = None;
         assert_eq!(
-            reconstruct(nine_present, 1),
+            reconstruct(nine_present_shards, 1),
             Err(CodecError::TooFewShards { present: 9 })
         );
         assert!(CodecError::TooFewShards { present: 9 }.is_retryable());
@@ -642,11 +647,11 @@ fn invalid_calls_return_specific_errors() {
         );
         assert_eq!(
             update(3, &[0; 128], &[0; 64]),
-            Err(unequal_error(3, 64, 128))
+            Err(unequal_shards_error(3, 64, 128))
         );
         assert_eq!(
             update(3, &[0; 64], &[0; 64]),
-            Err(unequal_error(10, 128, 64))
+            Err(unequal_shards_error(10, 128, 64))
         );
         assert_eq!(
             update(3, &[0; 63], &[0; 63]),

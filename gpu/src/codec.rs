@@ -6,17 +6,18 @@
 //! - the shards are too large, or no slot (per-stripe buffer) is free;
 //! - the device has ever failed, hung or returned wrong data.
 //!
-//! Callers see only two differences from the CPU codec: a call blocks, and it makes small
-//! allocations. Block CRCs are always computed on the CPU. The data shards' CRCs are computed while
-//! the device computes parity.
+//! Callers see only two differences from the CPU codec: a call blocks while it waits for the
+//! device, and it makes small allocations. Block CRCs are always computed on the CPU. The data
+//! shards' CRCs are computed while the device computes parity.
 //!
 //! Every byte that the device computes is verified. [`fold_shard`] reduces each source shard to 64
-//! bytes, called a *line*. The CPU encodes or reconstructs those lines as if they were shards. Its
-//! results must equal the lines that the device's output shards fold to.
+//! bytes, called a *line*. The CPU encodes or reconstructs those lines as if they were shards. The
+//! device's output shards are folded in the same way, and must give the same lines as the CPU
+//! computed.
 //!
 //! Invariant: device output reaches the caller's memory only after verification, and the calling
 //! thread does the copy. A device that keeps writing after it was disabled can therefore corrupt
-//! only slots.
+//! only the slots, never the caller's memory.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -97,7 +98,7 @@ impl<D: Device> DeviceCodec<D> {
     /// Waits for the device, verifies its output against `expected_lines`, and copies the output to
     /// `outputs`. Also fills `checksums`, if given. Returns `false` if the device was disabled, in
     /// which case the caller must recompute the outputs.
-    fn finish<'a>(
+    fn wait_and_verify<'a>(
         &self,
         pending_job: &PendingJob<D::Slot>,
         outputs: impl Iterator<Item = &'a mut [u8]>,
@@ -110,9 +111,12 @@ impl<D: Device> DeviceCodec<D> {
         };
         let device_outputs = || job.slot.outputs().chunks_exact(job.shard_bytes);
         let mut checksums = checksums.into_iter().flatten();
-        let is_correct = device_outputs()
-            .zip(expected_lines)
-            .all(|(shard, expected)| fold_shard(shard, checksums.next()) == *expected);
+        let is_correct =
+            device_outputs()
+                .zip(expected_lines)
+                .all(|(shard, expected_output_lines)| {
+                    fold_shard(shard, checksums.next()) == *expected_output_lines
+                });
         if is_correct {
             for (output, device_output) in outputs.zip(device_outputs()) {
                 output.copy_from_slice(device_output);
@@ -177,8 +181,8 @@ impl<D: Device> Codec for DeviceCodec<D> {
         "gpu"
     }
 
-    /// The device needs whole stripes: slots are sized for them, and each call costs a round trip
-    /// to the device.
+    /// The device needs whole stripes, because slots are sized for whole stripes and each call
+    /// costs a round trip to the device.
     fn takes_whole_stripes(&self) -> bool {
         true
     }
@@ -197,7 +201,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
             true => self.try_submit(Work::encode(), |shard| data[shard]),
             false => None,
         };
-        let Some(pending) = pending_job else {
+        let Some(submitted_job) = pending_job else {
             return self.cpu.encode(data, parity, checksums);
         };
         let mut checksums = checksums;
@@ -207,15 +211,20 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .unzip();
         let mut data_checksums = data_checksums.into_iter().flatten();
         let folded_data = data.map(|shard| fold_shard(shard, data_checksums.next()));
-        let mut expected = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
-        let mut expected_lines = expected.each_mut().map(|line| &mut line[..]);
+        let mut expected_output_lines = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
+        let mut expected_lines = expected_output_lines.each_mut().map(|line| &mut line[..]);
         self.cpu.encode(
             &folded_data.each_ref().map(|line| &line[..]),
             &mut expected_lines,
             None,
         )?;
         let outputs = parity.iter_mut().map(|shard| &mut **shard);
-        if self.finish(&pending, outputs, &expected, parity_checksums) {
+        if self.wait_and_verify(
+            &submitted_job,
+            outputs,
+            &expected_output_lines,
+            parity_checksums,
+        ) {
             return Ok(());
         }
         self.cpu.encode(data, parity, checksums)
@@ -230,7 +239,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
             return self.cpu.reconstruct(present_shards, rebuild_buffers);
         };
         let sources = work.sources;
-        let Some(pending) =
+        let Some(submitted_job) =
             self.try_submit(work, |shard| present_shards[shard].unwrap_or_default())
         else {
             return self.cpu.reconstruct(present_shards, rebuild_buffers);
@@ -239,8 +248,8 @@ impl<D: Device> Codec for DeviceCodec<D> {
         for source in sources {
             folded_sources[source] = present_shards[source].map(|shard| fold_shard(shard, None));
         }
-        let mut expected = vec![[0; SHARD_ALIGN_BYTES]; rebuild_buffers.len()];
-        let buffers = rebuild_buffers.iter().zip(&mut expected);
+        let mut expected_output_lines = vec![[0; SHARD_ALIGN_BYTES]; rebuild_buffers.len()];
+        let buffers = rebuild_buffers.iter().zip(&mut expected_output_lines);
         let mut buffers: Vec<(usize, &mut [u8])> = buffers
             .map(|((index, _), line)| (*index, &mut line[..]))
             .collect();
@@ -251,7 +260,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
             &mut buffers,
         )?;
         let outputs = rebuild_buffers.iter_mut().map(|(_, buffer)| &mut **buffer);
-        if self.finish(&pending, outputs, &expected, None) {
+        if self.wait_and_verify(&submitted_job, outputs, &expected_output_lines, None) {
             return Ok(());
         }
         self.cpu.reconstruct(present_shards, rebuild_buffers)

@@ -9,8 +9,8 @@ pub(crate) struct Counters {
     pub(crate) stripes: AtomicU64,
     /// Data bytes in those stripes.
     pub(crate) bytes: AtomicU64,
-    /// Stripes selected for the device that ran on the CPU, because no slot was free or the device
-    /// was disabled.
+    /// Stripes that were selected for the device but ran on the CPU, because no slot was free or
+    /// the device was disabled.
     pub(crate) declined_stripes: AtomicU64,
     /// Stripes redone on the CPU after the device failed on them.
     pub(crate) cpu_fallbacks: AtomicU64,
@@ -21,13 +21,13 @@ pub(crate) struct Counters {
 impl Counters {
     /// Returns each counter's metric name and value.
     pub(crate) fn snapshot(&self) -> [(&'static str, u64); 5] {
-        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let value_of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
-            ("gpu_stripes", load(&self.stripes)),
-            ("gpu_bytes", load(&self.bytes)),
-            ("gpu_declined", load(&self.declined_stripes)),
-            ("gpu_taken_over", load(&self.cpu_fallbacks)),
-            ("gpu_not_chosen", load(&self.cpu_stripes)),
+            ("gpu_stripes", value_of(&self.stripes)),
+            ("gpu_bytes", value_of(&self.bytes)),
+            ("gpu_declined", value_of(&self.declined_stripes)),
+            ("gpu_taken_over", value_of(&self.cpu_fallbacks)),
+            ("gpu_not_chosen", value_of(&self.cpu_stripes)),
         ]
     }
 }

@@ -1,9 +1,9 @@
-//! [`Device`]: an accelerator that processes batches of stripes. CUDA is one implementation; tests
-//! use the same kernels compiled for the CPU, optionally with injected faults.
+//! [`Device`]: an accelerator that processes batches of stripes. The production implementation uses
+//! CUDA. Tests use the same kernels compiled for the CPU, optionally with injected faults.
 //!
 //! A job owns its slot (its stripe buffer), and submitting the job transfers ownership to the
-//! device. A hung device may still write to the slot, so that slot is never returned, and the
-//! caller continues without it.
+//! device. A hung device may still write to the slot. The slot is therefore leaked, and the caller
+//! continues without it.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -69,8 +69,8 @@ pub(crate) enum InputLocation {
     Registered(RegisteredSlice),
 }
 
-/// Groups stripes by `Work`, in order of first appearance. `slot_address` returns the start address
-/// of a job's slot.
+/// Groups the jobs' stripes by `Work`, in order of first appearance. `slot_address` takes a job's
+/// index and slot, and returns the slot's start address.
 pub(crate) fn group_by_work<S>(
     jobs: &[Job<S>],
     slot_address: impl Fn(usize, &S) -> u64,
@@ -157,15 +157,15 @@ pub(crate) fn catch_driver_panic<T>(
     })
 }
 
-/// Calls the driver on a separate thread and waits at most `timeout`, because a call may never
-/// return.
+/// Calls the driver on a separate thread and waits at most `timeout`, because a driver call may
+/// never return.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
     timeout: Duration,
     call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
 ) -> Result<T, DeviceError> {
     let (sender, receiver) = sync_channel(1);
     thread::Builder::new()
-        .name("tenfour-gpu-ask".to_owned())
+        .name("tenfour-gpu-drv".to_owned())
         .spawn(move || drop(sender.send(catch_driver_panic(call))))
         .map_err(|error| DeviceError::Thread(error.to_string()))?;
     receiver
@@ -179,10 +179,10 @@ mod tests {
 
     #[test]
     fn startup_timeout_covers_slow_driver_and_error_suggests_persistence_daemon() {
-        let (gpu_count, startup_per_gpu) = (16, Duration::from_secs(3));
-        assert!(crate::selector::STARTUP_TIMEOUT > startup_per_gpu * gpu_count);
+        let (gpu_count, startup_time_per_gpu) = (16, Duration::from_secs(3));
+        assert!(crate::selector::STARTUP_TIMEOUT > startup_time_per_gpu * gpu_count);
         assert!(
-            DeviceError::Hung(startup_per_gpu)
+            DeviceError::Hung(startup_time_per_gpu)
                 .startup_message()
                 .contains("enable --now nvidia-persistenced")
         );

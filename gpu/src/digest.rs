@@ -2,8 +2,8 @@
 //! ([`SUBTREE_BYTES`]). The CPU hashes the last subtree and the upper levels of the tree, so only
 //! the last subtree's data has to be copied to the host.
 //!
-//! Invariant: the CPU always hashes the last subtree, even a full one. The device therefore never
-//! computes the root node, which BLAKE3 finalises differently.
+//! Invariant: the CPU always hashes the last subtree, even if that subtree is full. The device
+//! therefore never computes the root node, which BLAKE3 finalises differently.
 
 use blake3::hazmat::{
     ChainingValue, HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root,
@@ -19,8 +19,8 @@ pub(crate) fn subtree_count(bytes: usize) -> usize {
     bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
-/// Computes the digest from the chaining values of all subtrees but the last, and the last
-/// subtree's data.
+/// Computes the digest. `chaining_values` covers all subtrees except the last, whose data is
+/// `last_subtree`.
 pub(crate) fn digest(mut chaining_values: Vec<ChainingValue>, last_subtree: &[u8]) -> [u8; 32] {
     if chaining_values.is_empty() {
         return *blake3::hash(last_subtree).as_bytes();
@@ -75,7 +75,7 @@ mod tests {
             let bytes = &bytes[..length];
             let (full_subtrees, last_subtree) =
                 bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
-            let chaining_value = |(subtree_index, subtree)| {
+            let subtree_chaining_value = |(subtree_index, subtree)| {
                 blake3::Hasher::new()
                     .set_input_offset((subtree_index * SUBTREE_BYTES) as u64)
                     .update(subtree)
@@ -84,7 +84,7 @@ mod tests {
             let chaining_values = full_subtrees
                 .chunks(SUBTREE_BYTES)
                 .enumerate()
-                .map(chaining_value)
+                .map(subtree_chaining_value)
                 .collect();
             assert_eq!(
                 digest(chaining_values, last_subtree),

@@ -2,7 +2,7 @@
 //! device on failure.
 //!
 //! A batch consists of the jobs queued while all lanes (device streams) were busy. If a lane is
-//! idle, a stripe is launched alone and immediately, so batching adds no latency at low load.
+//! idle, a job is launched immediately as a batch of one, so batching adds no latency at low load.
 //! Callers never call the driver themselves, so they can continue if the driver hangs.
 //!
 //! Invariant: once the device is disabled, no slot or result is handed out, and no memory that the
@@ -23,8 +23,8 @@ use tenfour_types::Scaled;
 use crate::device::{Device, DeviceError, Job, LANE_COUNT, catch_driver_panic};
 use crate::host_memory::Registrations;
 
-/// Maximum number of stripes in flight. Each takes 14 MiB of pinned host memory and 14 MiB of
-/// device memory.
+/// Maximum number of stripes in flight. Each stripe's slot takes 14 MiB of pinned host memory and
+/// 14 MiB of device memory.
 pub(crate) const SLOT_COUNT: usize = 8;
 /// The device is disabled if a batch takes longer than this. The largest batch normally takes a few
 /// milliseconds.
@@ -40,13 +40,13 @@ pub(crate) struct Engine<D: Device> {
 }
 
 struct Shared<S> {
-    state: Mutex<State<S>>,
+    state: Mutex<QueueState<S>>,
     state_changed: Condvar,
     batch_timeout: Duration,
     batch_count: AtomicU64,
 }
 
-struct State<S> {
+struct QueueState<S> {
     queue: VecDeque<QueuedJob<S>>,
     free_slots: Vec<S>,
     failure: Option<DeviceError>,
@@ -70,7 +70,7 @@ impl<D: Device> Engine<D> {
         open_timeout: Duration,
     ) -> Result<Self, DeviceError> {
         let shared = Arc::new(Shared {
-            state: Mutex::new(State {
+            state: Mutex::new(QueueState {
                 queue: VecDeque::new(),
                 free_slots: Vec::new(),
                 failure: None,
@@ -123,7 +123,7 @@ impl<D: Device> Engine<D> {
         &self.registrations
     }
 
-    /// Returns the number of batches launched.
+    /// Returns the number of batches launched so far.
     pub(crate) fn batch_count(&self) -> u64 {
         self.shared.batch_count.load(Ordering::Relaxed)
     }
@@ -168,9 +168,9 @@ impl<D: Device> Engine<D> {
     /// device.
     pub(crate) fn wait(&self, pending_job: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
         let timeout = self.shared.batch_timeout;
-        // At worst, a job spends one batch timeout in the queue and another one running. A longer
-        // wait means that the driver thread is hung. The whole process may also have been
-        // suspended, so wait once more before giving up.
+        // At worst, a job spends one batch timeout in the queue and another one running. After
+        // three timeouts, either the engine thread is hung or the whole process was suspended. Wait
+        // once more to rule out a suspension.
         let result = pending_job
             .0
             .recv_timeout(timeout * 3)
@@ -324,8 +324,8 @@ impl<D: Device> EngineThread<D> {
             let Some(batch) = &self.lanes[lane] else {
                 continue;
             };
-            // Read the clock before polling. Otherwise, a process that is suspended between the two
-            // steps could treat a finished batch as overdue.
+            // Read the clock before polling. In the opposite order, a suspension of the process
+            // between the two steps could make a finished batch look overdue.
             let is_overdue = batch.started_at.elapsed() > self.shared.batch_timeout;
             if self.device.is_done(lane)? {
                 let Some(RunningBatch {

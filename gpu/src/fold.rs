@@ -5,8 +5,8 @@
 //! parity byte as the same linear combination of the data bytes at that offset. Folding and
 //! encoding therefore commute: the parity of the folded data equals the folded parity.
 //!
-//! A single wrong byte is always detected. Several wrong bytes are detected unless they are at the
-//! same position in their lines and cancel out.
+//! A single wrong byte is always detected. Several wrong bytes go undetected only if they are at
+//! the same offset within their lines and their errors cancel out.
 
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
@@ -15,9 +15,9 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 /// GF(2^8). The number is odd, so that an identical error in every line of a group does not cancel
 /// out.
 ///
-/// Two equal errors at the same position within one group go undetected. Doubling after every line
-/// would detect them, but would make folding more than twice as slow, and about as slow as
-/// encoding.
+/// Two equal errors at the same position within one group go undetected. Doubling the sum after
+/// every line would detect them. However, folding would then take more than twice as long, which is
+/// about as long as encoding.
 const LINES_PER_GROUP: usize = 15;
 
 pub(crate) type FoldedLine = [u8; SHARD_ALIGN_BYTES];
@@ -49,8 +49,8 @@ pub(crate) fn fold_shard(shard: &[u8], mut checksums: Option<&mut BlockSums>) ->
 /// Multiplies by two in the code's field, GF(2^8) over 0x11d. Branch-free, so that the compiler
 /// vectorises it.
 fn gf_double(byte: u8) -> u8 {
-    let overflow = (byte.cast_signed() >> 7).cast_unsigned();
-    (byte << 1) ^ (overflow & 0x1d)
+    let overflow_mask = (byte.cast_signed() >> 7).cast_unsigned();
+    (byte << 1) ^ (overflow_mask & 0x1d)
 }
 
 #[cfg(test)]

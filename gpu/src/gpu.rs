@@ -115,8 +115,8 @@ impl Gpu {
         })
     }
 
-    /// Returns a codec that uses the device for the stripes for which it is cheaper. The codec uses
-    /// the CPU for all other stripes, and for everything after a device failure.
+    /// Returns a codec that offloads a stripe if the device is cheaper for it than the CPU. After a
+    /// device failure, the codec uses only the CPU.
     #[must_use]
     pub fn codec(&self) -> Arc<dyn Codec> {
         self.selector.clone()
@@ -167,7 +167,7 @@ impl Gpu {
         extra_timeout: Duration,
         call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
     ) -> Result<T, DeviceError> {
-        self.check_enabled()?;
+        self.check_device_enabled()?;
         let result = call_with_timeout((STARTUP_TIMEOUT + extra_timeout).scaled(), call);
         if let Err(reason @ DeviceError::Hung(_)) = &result {
             self.selector.codec().engine().disable(reason.clone());
@@ -175,12 +175,12 @@ impl Gpu {
         result
     }
 
-    fn check_enabled(&self) -> Result<(), DeviceError> {
+    fn check_device_enabled(&self) -> Result<(), DeviceError> {
         self.failure().map_or(Ok(()), Err)
     }
 
-    /// Whether any stripes are offloaded to the device, because of measured costs or
-    /// `OffloadPolicy::Always`.
+    /// Whether the codec offloads any stripes. That is the case under `OffloadPolicy::Always`, or
+    /// if the device was measured to be cheaper for some stripes.
     #[must_use]
     pub fn is_useful(&self) -> bool {
         self.selector.is_device_useful()
@@ -199,14 +199,15 @@ impl Gpu {
         let Self {
             selector, module, ..
         } = self;
-        // Drop the module first, so that the engine's thread holds the last reference and does the
-        // releasing.
+        // Drop the module first, so that the engine's thread holds the last reference and releases
+        // the context.
         drop(module);
         selector.codec().engine().shutdown();
     }
 
     /// Measures encoding and reconstruction costs on the CPU and on the device, with registered and
-    /// unregistered memory. From then on, the codec uses the results to choose between the two.
+    /// unregistered memory. From then on, the codec uses the results to choose between the CPU and
+    /// the device.
     pub fn measure(&self) -> Result<Costs, DeviceError> {
         let mut costs = self.measure_costs(&mut vec![0xa5; MEASURED_STRIPE_BYTES_MAX])?;
         let mut pinned_stripes = self.allocate_pinned(1)?;
@@ -220,7 +221,7 @@ impl Gpu {
     fn measure_costs(&self, memory: &mut [u8]) -> Result<Costs, DeviceError> {
         let costs =
             measure::measure_costs(self.selector.codec(), memory).map_err(measurement_error)?;
-        self.check_enabled().map(|()| costs)
+        self.check_device_enabled().map(|()| costs)
     }
 
     /// Returns each counter's name and value.
@@ -313,24 +314,25 @@ impl Gpu {
         duration: Duration,
     ) -> Result<Vec<Row>, DeviceError> {
         let mut memory = DeviceMemory::new(&self.module, BENCH_BYTES)?;
-        let half_bytes = BENCH_BYTES / 2;
+        let copy_bytes = BENCH_BYTES / 2;
         let (copy_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
-            memory.launch_copy(half_bytes)
+            memory.launch_copy(copy_bytes)
         })?;
         let copy_gb_per_s =
-            2.0 * half_bytes as f64 * copy_count as f64 / 1e9 / elapsed.as_secs_f64();
+            2.0 * copy_bytes as f64 * copy_count as f64 / 1e9 / elapsed.as_secs_f64();
         let stripe_count = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
-        let present_after_losing = |count: usize| std::array::from_fn(|shard| shard >= count);
+        let presence_after_losing_first =
+            |count: usize| std::array::from_fn(|shard| shard >= count);
         let operations = [
             ("encode", Some(Work::encode()), TOTAL_SHARDS),
             (
                 "reconstruct1",
-                Work::rebuild(present_after_losing(1), &[0]),
+                Work::rebuild(presence_after_losing_first(1), &[0]),
                 DATA_SHARDS + 1,
             ),
             (
                 "reconstruct4",
-                Work::rebuild(present_after_losing(4), &[0, 1, 2, 3]),
+                Work::rebuild(presence_after_losing_first(4), &[0, 1, 2, 3]),
                 TOTAL_SHARDS,
             ),
         ];
@@ -379,8 +381,8 @@ impl Gpu {
     }
 }
 
-/// Repeats `launch` for `duration`, in batches that take well under a second. Returns the number of
-/// launches and the elapsed time.
+/// Repeats `launch` for `duration`, in batches that each take well under a second. Returns the
+/// number of launches and the elapsed time.
 fn repeat_launches(
     memory: &mut DeviceMemory,
     duration: Duration,

@@ -1,7 +1,7 @@
 //! Tracks the host memory that the device can read without a staging copy.
 //!
 //! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range, and a
-//! range's owner lives as long as the range is in the list.
+//! range's owner is kept alive while the range is registered.
 //!
 //! The device never writes to registered memory. A caller that has stopped waiting for the device
 //! may therefore reuse or release the memory at any time.
@@ -29,7 +29,7 @@ pub(crate) struct RegisteredSlice {
 }
 
 impl Registrations {
-    /// Adds a range, which `owner` keeps registered.
+    /// Adds a range. `owner` keeps the range registered with the driver until the range is removed.
     pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
         self.0.write().push(RegisteredRange {
             start,

@@ -4,11 +4,11 @@
 //! device.
 //!
 //! [`Gpu::codec`] is a [`Codec`](tenfour_erasure::Codec) that runs each stripe on the device or the
-//! CPU, whichever is cheaper, and only on the CPU once the device has failed. [`probe`] reports the
-//! available driver and devices.
+//! CPU, whichever is cheaper. Once the device has failed, it uses only the CPU. [`probe`] reports
+//! the available driver and devices.
 //!
-//! [`CudaDevices`] gives access to applications' device memory, for clients that upload from it and
-//! download into it.
+//! [`CudaDevices`] gives access to applications' device memory, so that clients can upload from
+//! that memory and download into it.
 //!
 //! **Nothing here has run on a GPU yet.** The kernels are checked byte for byte against the
 //! reference in two ways: their source is compiled for the CPU, and the bundled PTX is run by an
@@ -73,6 +73,7 @@ pub use selector::{Cost, Costs, OffloadPolicy, Operation};
 #[deprecated(note = "renamed to `CUDA_LIBRARIES`")]
 pub const LOOKED_FOR: [&str; 2] = CUDA_LIBRARIES;
 
-// A re-export rather than a deprecated type alias, which would break `use When::*`.
+// `When` is the former name of `OffloadPolicy`. It is a re-export, because a deprecated type alias
+// would break `use When::*`.
 #[doc(hidden)]
 pub use selector::OffloadPolicy as When;

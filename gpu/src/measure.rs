@@ -15,7 +15,7 @@ use crate::device::Device;
 use crate::selector::{Cost, Costs, Operation};
 
 /// Shard sizes that are measured. Other sizes use the next smaller measured size.
-const SHARD_BYTES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
+const MEASURED_SHARD_SIZES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
 /// Number of rounds from which the median is taken.
 const ROUNDS: usize = 5;
 /// Minimum duration of a round.
@@ -37,8 +37,8 @@ pub struct Row {
     pub callers: usize,
     /// Data throughput in 10^9 bytes per second.
     pub gb_per_s: f64,
-    /// For kernel-only rows: the rate of bytes read and written, as a fraction of the device's
-    /// memory copy bandwidth.
+    /// The rate at which the kernel reads and writes bytes, as a fraction of the device's memory
+    /// copy bandwidth. `None` unless `residency` is `device`.
     pub of_copy_bandwidth: Option<f64>,
 }
 
@@ -135,7 +135,7 @@ pub(crate) fn measure_costs<D: Device>(
     let mut costs = Vec::new();
     let is_registered = codec.is_registered(memory);
     for operation in [Operation::Encode, Operation::Rebuild] {
-        for shard_bytes in SHARD_BYTES {
+        for shard_bytes in MEASURED_SHARD_SIZES {
             let mut stripe = StripeBuffer::new(memory, shard_bytes);
             let (mut cpu_latencies, mut device_latencies, mut offload_cpu_times) =
                 (Vec::new(), Vec::new(), Vec::new());

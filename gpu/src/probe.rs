@@ -1,7 +1,7 @@
 //! Detects the CUDA driver and devices on this machine.
 //!
-//! Invariant: [`probe`] never panics, fails or hangs. If a component is missing, the result says
-//! which. Probing creates no context on any device.
+//! Invariant: [`probe`] never panics, fails or hangs. If a component is missing, the result names
+//! that component. Probing creates no context on any device.
 
 use std::fmt;
 use std::time::Duration;
@@ -29,8 +29,8 @@ pub struct Probe {
     pub devices: Vec<FoundDevice>,
 }
 
-/// Detects the driver, the run-time compiler and the devices. Takes at most a minute, multiplied by
-/// the process's timeout scale. Creates no context on any device.
+/// Detects the driver, the run-time compiler and the devices. Times out after a minute, multiplied
+/// by the process's `TimeScale`. Creates no context on any device.
 #[must_use]
 pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)

@@ -53,11 +53,11 @@ pub struct Cost {
     pub shard_bytes: usize,
     /// Whether the data is in registered memory, which the device reads without a staging copy.
     pub in_place: bool,
-    /// Latency on the CPU, which is busy throughout.
+    /// Latency on the CPU, which equals the CPU time used.
     pub cpu: Duration,
     /// Latency on the device.
     pub device: Duration,
-    /// Host CPU time used when the work is offloaded.
+    /// CPU time that the host still uses if the stripe is offloaded.
     pub device_busy: Duration,
 }
 
@@ -66,8 +66,9 @@ pub struct Cost {
 pub struct Costs(pub Vec<Cost>);
 
 impl Costs {
-    /// Whether the device is the better choice. Uses the costs of the next smaller measured shard
-    /// size. That is conservative, because the device's advantage grows with size.
+    /// Whether the device is the better choice. Uses the costs of the largest measured shard size
+    /// that does not exceed `shard_bytes`. This is conservative, because the device's advantage
+    /// grows with size.
     fn prefers_device(
         &self,
         operation: Operation,
@@ -77,12 +78,12 @@ impl Costs {
     ) -> bool {
         let is_same_operation_and_memory =
             |cost: &&Cost| cost.operation == operation && cost.in_place == is_registered;
-        let candidates = self
+        let applicable_costs = self
             .0
             .iter()
             .filter(is_same_operation_and_memory)
             .filter(|cost| cost.shard_bytes <= shard_bytes);
-        candidates
+        applicable_costs
             .max_by_key(|cost| cost.shard_bytes)
             .is_some_and(|cost| {
                 let device_cost = if is_cpu_saturated {
@@ -123,10 +124,10 @@ impl Costs {
 impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
-        let load_levels = [(false, "an idle"), (true, "a busy")];
+        let load_states = [(false, "an idle"), (true, "a busy")];
         for (index, ((is_registered, memory_kind), (is_loaded, load_description))) in memory_kinds
             .into_iter()
-            .flat_map(|memory_kind| load_levels.map(|load| (memory_kind, load)))
+            .flat_map(|memory_kind| load_states.map(|load| (memory_kind, load)))
             .enumerate()
         {
             let separator = if index == 0 { "" } else { ", " };
@@ -149,7 +150,7 @@ impl fmt::Display for Costs {
 #[derive(Debug)]
 pub(crate) struct CodecSelector<D: Device> {
     codec: DeviceCodec<D>,
-    mode: OffloadPolicy,
+    policy: OffloadPolicy,
     costs: RwLock<Costs>,
     /// Number of calls currently running on the CPU.
     active_cpu_calls: AtomicUsize,
@@ -160,13 +161,13 @@ pub(crate) struct CodecSelector<D: Device> {
 impl<D: Device> CodecSelector<D> {
     pub(crate) fn new(
         device_codec: DeviceCodec<D>,
-        mode: OffloadPolicy,
+        policy: OffloadPolicy,
         processor_count: usize,
         counters: Arc<Counters>,
     ) -> Self {
         Self {
             codec: device_codec,
-            mode,
+            policy,
             costs: RwLock::default(),
             active_cpu_calls: AtomicUsize::new(0),
             processor_count,
@@ -185,11 +186,11 @@ impl<D: Device> CodecSelector<D> {
 
     /// Whether any stripes are offloaded to the device.
     pub(crate) fn is_device_useful(&self) -> bool {
-        self.mode == OffloadPolicy::Always || self.costs.read().ever_prefers_device()
+        self.policy == OffloadPolicy::Always || self.costs.read().ever_prefers_device()
     }
 
     fn should_offload(&self, operation: Operation, sample_shard: &[u8]) -> bool {
-        match self.mode {
+        match self.policy {
             OffloadPolicy::Always => true,
             OffloadPolicy::Measured => {
                 // Add 1 for the current call.
@@ -218,14 +219,14 @@ impl<D: Device> CodecSelector<D> {
 
 impl<D: Device> Codec for CodecSelector<D> {
     fn name(&self) -> &'static str {
-        match self.mode {
+        match self.policy {
             OffloadPolicy::Measured => "auto",
             OffloadPolicy::Always => "gpu",
         }
     }
 
-    /// True if any stripe may be offloaded. The selector chooses by the shard length of each call,
-    /// and the costs were measured for whole stripes, so the caller must not split stripes.
+    /// True if any stripe may be offloaded. The caller must then not split stripes, because the
+    /// selector compares each call's shard length with costs that were measured for whole stripes.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.codec.takes_whole_stripes()
     }

@@ -14,9 +14,9 @@ pub(crate) const STRIPES_MAX: usize = 24;
 pub(crate) const THREADS_PER_BLOCK: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Maximum number of shards that are rebuilt with a plain matrix product; more shards use the
-/// syndrome form. Up to this count, the plain product needs fewer multiplications and no more
-/// memory traffic.
+/// Up to this many shards are rebuilt with a plain matrix product, which then needs fewer
+/// multiplications than the syndrome form and the same or less memory traffic. Larger counts use
+/// the syndrome form.
 const PLAIN_PRODUCT_ROWS_MAX: usize = 2;
 
 /// The functions of `kernel/code.cu`.
@@ -49,7 +49,7 @@ impl Kernel {
     }
 }
 
-/// The work for one stripe. Stripes with equal work share a launch.
+/// The work for one stripe. Stripes with equal `Work` share a kernel launch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Work {
     pub(crate) kernel: Kernel,
@@ -107,7 +107,8 @@ impl Work {
         })
     }
 
-    /// Returns the output shards, in the order in which they follow the sources.
+    /// Returns the indices of the output shards, in the order in which they are stored after the
+    /// sources.
     pub(crate) fn output_indices(&self) -> &[usize] {
         &self.output_indices[..self.output_count]
     }
@@ -115,7 +116,7 @@ impl Work {
     /// Builds the kernel's second parameter, a `Product` or `Syndrome` struct of `kernel/code.cu`.
     /// Both consist only of 32-bit words, so they have no padding.
     pub(crate) fn plan_parameter(&self) -> Vec<u32> {
-        let term_count = match self.kernel {
+        let coefficients_per_row = match self.kernel {
             Kernel::Encode => return Vec::new(),
             Kernel::Product1 | Kernel::Product2 => DATA_SHARDS,
             Kernel::Syndrome3 | Kernel::Syndrome4 => PARITY_SHARDS,
@@ -130,11 +131,11 @@ impl Work {
                         0
                     }
                 };
-                words.extend(row[..term_count].iter().map(bit_mask));
+                words.extend(row[..coefficients_per_row].iter().map(bit_mask));
             }
         }
         let output_indices = self.output_indices().iter().map(|shard| *shard as u32);
-        if term_count == DATA_SHARDS {
+        if coefficients_per_row == DATA_SHARDS {
             words.extend(
                 self.sources
                     .iter()
@@ -206,18 +207,23 @@ impl Batch {
 #[derive(Debug)]
 pub(crate) struct Launch {
     pub(crate) block_count: u32,
+    /// Number of stripes in `batch`.
     pub(crate) stripes: u32,
     pub(crate) batch: Box<Batch>,
 }
 
 /// Splits stripes into as few launches as possible.
 pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = Launch> {
-    stripes.chunks(STRIPES_MAX).map(|group| {
+    stripes.chunks(STRIPES_MAX).map(|launch_stripes| {
         let mut batch = Box::new(Batch([Stripe::default(); STRIPES_MAX]));
-        batch.0[..group.len()].copy_from_slice(group);
+        batch.0[..launch_stripes.len()].copy_from_slice(launch_stripes);
         Launch {
-            block_count: group.iter().map(Stripe::block_count).max().unwrap_or(0),
-            stripes: group.len() as u32,
+            block_count: launch_stripes
+                .iter()
+                .map(Stripe::block_count)
+                .max()
+                .unwrap_or(0),
+            stripes: launch_stripes.len() as u32,
             batch,
         }
     })

@@ -6,7 +6,7 @@ use tenfour_placement::{DiskState, NodeState};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId, Scaled};
 
-/// A disk that has spent this long on one operation counts as out of service.
+/// A disk on which one operation has been running for this long counts as out of service.
 const HANG_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// Combines the nodes' disk reports with the cluster map, so that each disk's `healthy` flag alone
@@ -22,8 +22,8 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
         disk_metrics: metrics_by_node,
         ..
     } = &mut status;
-    // A node reports either all of its disks or none, with one exception: it omits a replacement
-    // disk whose directory is unreadable. Add any such disk as unhealthy.
+    // A node normally reports all of its disks or none. However, it omits a replacement disk whose
+    // directory is unreadable. Add such a disk to the report as unhealthy.
     for (id, map_disk) in &map.disks {
         let holds_shards = matches!(map_disk.state, DiskState::Up | DiskState::Draining);
         if let Some(reported_disks) = disks_by_node.get_mut(&map_disk.node)
@@ -93,12 +93,14 @@ pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
             .get(node)
             .map(Vec::as_slice)
             .unwrap_or_default();
-        let is_member = status
+        let is_node_in_cluster = status
             .map
             .nodes
             .get(node)
             .is_some_and(|node| node.state != NodeState::Out);
-        let unhealthy_disks = disks.iter().filter(|disk| is_member && !disk.healthy);
+        let unhealthy_disks = disks
+            .iter()
+            .filter(|disk| is_node_in_cluster && !disk.healthy);
         unhealthy_disks
             .map(|disk| describe_offline_disk(*node, disk.disk, offline_reports))
             .collect::<Vec<_>>()
@@ -124,7 +126,7 @@ fn describe_offline_disk(node: NodeId, disk_id: DiskId, offline_reports: &[Offli
     };
     format!(
         "{disk_id} of {node}{location} ({}{reason})",
-        if *is_opening { "late: " } else { "" }
+        if *is_opening { "not ready yet: " } else { "" }
     )
 }
 
@@ -203,7 +205,7 @@ mod tests {
         let expected = [
             "t1 of n1 in /mnt/1 (Permission denied)",
             "t99 of n1",
-            "t2 of n2 in /mnt/2 (late: opening)",
+            "t2 of n2 in /mnt/2 (not ready yet: opening)",
             "t3 of n3",
         ];
         assert_eq!(describe_offline_disks(&status), expected);

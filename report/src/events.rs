@@ -37,11 +37,13 @@ pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
 
 /// Formats a line for each target that has pending or dropped events, or a delivery error.
 pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
-    let is_lagging = |backlog: &&Backlog| {
+    let needs_attention = |backlog: &&Backlog| {
         backlog.pending > 0 || backlog.dropped > 0 || !backlog.error.is_empty()
     };
-    let lagging_targets = backlogs.iter().filter(|(_, backlog)| is_lagging(backlog));
-    lagging_targets
+    let targets_to_report = backlogs
+        .iter()
+        .filter(|(_, backlog)| needs_attention(backlog));
+    targets_to_report
         .map(
             |(
                 target,
@@ -52,13 +54,13 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
                     ..
                 },
             )| {
-                let failure = if error.is_empty() {
+                let failure_suffix = if error.is_empty() {
                     String::new()
                 } else {
                     format!("; delivery is failing: {error}")
                 };
                 format!(
-                    "events for {target:?}: {pending_count} pending, {dropped} dropped{failure}"
+                    "events for {target:?}: {pending_count} pending, {dropped} dropped{failure_suffix}"
                 )
             },
         )

@@ -59,9 +59,9 @@ pub fn to_text(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns what the space of recently deleted objects waits for: whether for the next backup, and for
-/// which silent gateways.
-fn waits(status: &ClusterStatus) -> (bool, Vec<&str>) {
+/// Returns what blocks reclaiming the space of recently deleted objects: whether the next backup is
+/// still pending, and the names of the unresponsive gateways.
+fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     (
         status.backup_lease().is_some(),
@@ -71,7 +71,7 @@ fn waits(status: &ClusterStatus) -> (bool, Vec<&str>) {
 
 /// Formats a line of `tenfour status` for each reason why deleted data is not freed yet.
 pub fn describe_waits(status: &ClusterStatus) -> Vec<String> {
-    let (waits_for_backup, gateways) = waits(status);
+    let (waits_for_backup, gateways) = reclamation_blockers(status);
     let backup_line = waits_for_backup.then(|| {
         "  the space of objects deleted or overwritten since the last metadata backup is freed \
          after the next backup (`tenfour admin backup-metadata` takes one now)"
@@ -84,7 +84,7 @@ pub fn describe_waits(status: &ClusterStatus) -> Vec<String> {
 }
 
 pub fn as_json(status: &ClusterStatus) -> serde_json::Value {
-    let (total, (waits_for_backup, gateways)) = (sum(status), waits(status));
+    let (total, (waits_for_backup, gateways)) = (sum(status), reclamation_blockers(status));
     json!({
         "waits_for_backup": waits_for_backup, "waits_for_gateways": gateways,
         "rounds": total.rounds, "copies_buried": total.copies_tombstoned, "bytes_buried": total.bytes_tombstoned, "copies_open": total.copies_undecided,

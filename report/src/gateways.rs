@@ -6,8 +6,8 @@ use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_types::{LeaseId, Scaled};
 
-/// Time without a heartbeat after which a gateway counts as silent. Gateways send one every ten
-/// seconds.
+/// Time without a heartbeat after which a gateway counts as silent. Gateways send a heartbeat every
+/// ten seconds.
 const SILENCE_THRESHOLD: Duration = Duration::from_secs(45);
 
 /// A gateway's lease. While the lease exists, data that the gateway may still use is not garbage
@@ -44,7 +44,7 @@ pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> 
     })
 }
 
-/// Formats a line of `tenfour status` for each silent gateway.
+/// Formats a line of `tenfour status` for each gateway that has stopped sending heartbeats.
 pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     silent_leases.map(|lease| {

@@ -4,7 +4,8 @@ use crate::units::ByteSize;
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 
-/// Formats the lines of `tenfour status`; none if no object is open.
+/// Formats the lines of `tenfour status` about open objects. The result is empty if no object is
+/// open.
 pub fn to_text(status: &ClusterStatus) -> Vec<String> {
     let mut lines = Vec::new();
     for (gateway, usage) in &status.handles {

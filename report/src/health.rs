@@ -32,7 +32,8 @@ fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = Dis
 }
 
 /// Returns the nodes that are up in the map but have sent no heartbeat for longer than `max_age`.
-/// That includes a node that has just died and, just after a metadata leader change, all nodes.
+/// This includes a node that has just died. Just after a metadata leader change, it includes all
+/// nodes.
 ///
 /// If `requires_disk_report` is set, also returns the nodes that have not reported their disks. At
 /// the lowest feature level, nodes never report their disks.
@@ -41,7 +42,7 @@ pub fn silent_nodes(
     max_age: Duration,
     requires_disk_report: bool,
 ) -> BTreeSet<NodeId> {
-    let is_recent = |id: &NodeId| {
+    let has_recent_heartbeat = |id: &NodeId| {
         status
             .silent_ms
             .get(id)
@@ -55,14 +56,15 @@ pub fn silent_nodes(
         .map(|(id, _)| *id);
     up_nodes
         .filter(|id| {
-            let has_reported = status.disks.get(id).is_some_and(|disks| !disks.is_empty());
+            let has_reported_disks = status.disks.get(id).is_some_and(|disks| !disks.is_empty());
             disks_with_shards(&status.map, *id).next().is_some()
-                && !(is_recent(id) && (has_reported || !requires_disk_report))
+                && !(has_recent_heartbeat(id) && (has_reported_disks || !requires_disk_report))
         })
         .collect()
 }
 
-/// Whether some placement group has too few shards in service for stripes up to the `widest` shape.
+/// Whether some placement group has too few disks in service to read its stripes. `widest` is the
+/// widest stripe shape in use.
 pub fn is_unreadable(map: &ClusterMap, widest: Shape) -> bool {
     !map.groups.is_empty() && map.tolerance(widest).is_none()
 }

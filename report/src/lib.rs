@@ -50,8 +50,8 @@ pub enum ReportError {
     UnexpectedResponse(String),
 }
 
-/// Returns the metadata service's view of all nodes, disks and gateways, with the disks
-/// [reconciled](disks::reconcile).
+/// Returns the metadata service's view of all nodes, disks and gateways, after [`disks::reconcile`]
+/// has corrected the disks' health flags.
 pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(disks::reconcile(status)),

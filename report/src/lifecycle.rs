@@ -14,7 +14,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The progress of the latest daily lifecycle scan in each metadata group that has run one.
 #[derive(Default)]
 pub struct LifecycleProgress {
-    rounds: Vec<LifecycleScanProgress>,
+    scans: Vec<LifecycleScanProgress>,
 }
 
 impl LifecycleProgress {
@@ -25,26 +25,27 @@ impl LifecycleProgress {
             let response =
                 timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
             match response.ok()?.ok()?.response {
-                IndexResponse::Lifecycle(round) => {
-                    Some(round).filter(|round| round.midnight_ms > 0)
+                IndexResponse::Lifecycle(group_scan) => {
+                    Some(group_scan).filter(|group_scan| group_scan.midnight_ms > 0)
                 }
                 _ => None,
             }
         });
         Self {
-            rounds: join_all(queries).await.into_iter().flatten().collect(),
+            scans: join_all(queries).await.into_iter().flatten().collect(),
         }
     }
 
-    /// Returns the midnight at which the latest scan started, in milliseconds since the Unix epoch.
+    /// Returns the scheduled start (a midnight) of the latest scan, in milliseconds since the Unix
+    /// epoch.
     pub fn midnight_ms(&self) -> Option<u64> {
-        self.rounds.iter().map(|scan| scan.midnight_ms).max()
+        self.scans.iter().map(|scan| scan.midnight_ms).max()
     }
 
     /// Returns the number of groups that have finished the latest scan.
     pub fn finished_group_count(&self) -> usize {
         let latest_midnight_ms = self.midnight_ms();
-        self.rounds
+        self.scans
             .iter()
             .filter(|scan| scan.is_done && Some(scan.midnight_ms) == latest_midnight_ms)
             .count()
@@ -52,7 +53,7 @@ impl LifecycleProgress {
 
     fn sum_latest_scan(&self, get_field: impl Fn(&LifecycleScanProgress) -> u64) -> u64 {
         let latest_midnight_ms = self.midnight_ms();
-        self.rounds
+        self.scans
             .iter()
             .filter(|scan| Some(scan.midnight_ms) == latest_midnight_ms)
             .map(get_field)
@@ -63,24 +64,24 @@ impl LifecycleProgress {
     /// `format_date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, format_date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = format_date(self.midnight_ms()?);
-        let (done_groups, total_groups) = (self.finished_group_count(), self.rounds.len());
-        let progress = if done_groups == total_groups {
+        let (done_group_count, total_group_count) = (self.finished_group_count(), self.scans.len());
+        let progress = if done_group_count == total_group_count {
             "done".to_owned()
         } else {
-            format!("{done_groups} of {total_groups} groups done")
+            format!("{done_group_count} of {total_group_count} groups done")
         };
         Some(format!(
-            "lifecycle: round of {midnight} {progress}, {} versions and uploads scanned, {} \
+            "lifecycle: scan of {midnight}: {progress}, {} versions and uploads scanned, {} \
              removed",
-            self.sum_latest_scan(|round| round.rows),
-            self.sum_latest_scan(|round| round.removed)
+            self.sum_latest_scan(|group_scan| group_scan.rows),
+            self.sum_latest_scan(|group_scan| group_scan.removed)
         ))
     }
 
     pub fn as_json(&self) -> Value {
         json!(self.midnight_ms().map(|midnight_ms| json!({
-            "midnight_ms": midnight_ms, "groups": self.rounds.len(), "groups_done": self.finished_group_count(),
-            "rows": self.sum_latest_scan(|round| round.rows), "removed": self.sum_latest_scan(|round| round.removed),
+            "midnight_ms": midnight_ms, "groups": self.scans.len(), "groups_done": self.finished_group_count(),
+            "rows": self.sum_latest_scan(|group_scan| group_scan.rows), "removed": self.sum_latest_scan(|group_scan| group_scan.removed),
         })))
     }
 }
@@ -102,7 +103,7 @@ mod tests {
         let format_date = |timestamp_ms: u64| format!("day {}", timestamp_ms / day_ms);
         let render = |scans: &[LifecycleScanProgress]| {
             LifecycleProgress {
-                rounds: scans.to_vec(),
+                scans: scans.to_vec(),
             }
             .to_text(format_date)
         };
@@ -115,12 +116,12 @@ mod tests {
             ])
             .as_deref(),
             Some(
-                "lifecycle: round of day 2 1 of 3 groups done, 12 versions and uploads scanned, 3 \
+                "lifecycle: scan of day 2: 1 of 3 groups done, 12 versions and uploads scanned, 3 \
                  removed"
             )
         );
         let line =
             render(&[scan(day_ms, true, 7, 0)]).expect("a finished scan should have a status line");
-        assert!(line.contains("day 1 done, 7 "), "{line}");
+        assert!(line.contains("day 1: done, 7 "), "{line}");
     }
 }

@@ -36,7 +36,7 @@ impl MetadataGroup {
         }
     }
 
-    /// Returns how many more replicas may fail without loss of quorum.
+    /// Returns how many more replica failures the group can tolerate without losing its quorum.
     pub fn tolerated_failures(&self) -> usize {
         self.voters_up_to_date.saturating_sub(self.voters / 2 + 1)
     }
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn deposed_leader_is_not_shown_as_leader() {
-        let view = |leader, term| GroupStatus {
+        let group_status = |leader, term| GroupStatus {
             group: MetaGroupId(0),
             leader: Some(leader),
             term,
@@ -95,7 +95,7 @@ mod tests {
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
                     replica,
-                    groups: vec![view(leader, term)],
+                    groups: vec![group_status(leader, term)],
                 },
             )
         };
@@ -105,8 +105,11 @@ mod tests {
                 replicas,
                 unreachable: Vec::new(),
             };
-            let describe = |group: MetadataGroup| format!("{} {}", group.leader_text(), group.term);
-            groups(&status).map(describe).collect::<Vec<_>>()
+            let format_leader_and_term =
+                |group: MetadataGroup| format!("{} {}", group.leader_text(), group.term);
+            groups(&status)
+                .map(format_leader_and_term)
+                .collect::<Vec<_>>()
         };
         assert_eq!(
             leader_lines(&[(1, 2, 7), (2, 2, 7), (3, 3, 6)]),

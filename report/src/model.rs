@@ -27,17 +27,17 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_M
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
 pub struct TimeBudget {
-    /// Maximum age that a heartbeat may have when the collection starts. A node whose heartbeats
-    /// are all older counts as silent.
+    /// A node counts as silent unless it has a heartbeat that is at most this old when the
+    /// collection starts, or sends one during the collection.
     pub max_heartbeat_age: Duration,
     /// How long to wait for a recent heartbeat from every node, and for a response from every
     /// metadata group.
     pub response_timeout: Duration,
     /// Time limit for scanning the stripes with misplaced shards (shards that are not on their
-    /// assigned disk). These stripes can lower the fault tolerance.
+    /// assigned disk). Such stripes can lower the cluster's fault tolerance.
     pub misplaced_scan_timeout: Duration,
     /// Time limit for scanning all stripes, which is done only while placement groups are degraded.
-    /// Affects only the count of degraded stripes.
+    /// This limit affects only the count of degraded stripes.
     pub full_scan_timeout: Duration,
 }
 
@@ -62,7 +62,8 @@ impl TimeBudget {
         }
     }
 
-    /// Limits for periodic polling: a healthy cluster is reported without waiting.
+    /// Limits for periodic polling. They accept heartbeats that have already arrived, so a healthy
+    /// cluster is reported without waiting.
     pub fn polling() -> Self {
         Self {
             max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
@@ -85,10 +86,10 @@ pub struct Health {
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripes: StripeRedundancy,
-    /// The shapes of the stripes.
+    /// The stripe shapes (numbers of data shards) in use.
     pub shapes: Shapes,
-    /// How many more nodes or disks can be lost; `None` if some objects cannot be read, or if there
-    /// are no placement groups.
+    /// How many more node or disk failures the cluster can tolerate. `None` if some objects cannot
+    /// be read, or if there are no placement groups.
     pub tolerance: Option<Tolerance>,
     /// Status of the metadata replicas.
     pub metadata: MetadataStatus,
@@ -105,7 +106,13 @@ impl Health {
     /// Queries the cluster. Fails if group 0 is unavailable.
     pub async fn collect(metadata: &Metadata, budget: TimeBudget) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
-        let (heartbeats_result, replicas, responsiveness, backlogs_result, replication_result) = futures::join!(
+        let (
+            heartbeats_result,
+            replica_status_result,
+            has_responded_by_group,
+            backlogs_result,
+            replication_result,
+        ) = futures::join!(
             wait_for_heartbeats(metadata, budget),
             metadata.status(),
             join_all(groups.iter().map(|group| is_responsive(
@@ -123,14 +130,15 @@ impl Health {
         )
         .await;
         let shapes = shapes.unwrap_or_else(|_| Shapes::unknown(&status.map));
-        let mut health = Self::new(status, silent_nodes, replicas?).with_shapes(shapes);
+        let mut health =
+            Self::new(status, silent_nodes, replica_status_result?).with_shapes(shapes);
         health.event_backlogs = backlogs_result.unwrap_or_default();
         health.replication = replication_result.ok().and_then(Result::ok);
         health.imports = timeout(budget.response_timeout, imports::fetch(metadata))
             .await
             .unwrap_or_default();
         let mut available_groups = Vec::new();
-        for (group, has_responded) in groups.into_iter().zip(responsiveness) {
+        for (group, has_responded) in groups.into_iter().zip(has_responded_by_group) {
             let group_list = if has_responded {
                 &mut available_groups
             } else {
@@ -154,18 +162,19 @@ impl Health {
         Ok(health.with_stripes(stripes))
     }
 
-    /// Returns the health of a cluster, assuming that no shard is misplaced and no stripe too wide.
+    /// Returns the health of a cluster, assuming that no shard is misplaced and that no stripe is
+    /// wider than the current shape.
     pub fn new(
         status: ClusterStatus,
         silent_nodes: BTreeSet<NodeId>,
         metadata: MetadataStatus,
     ) -> Self {
         let mut map = effective_map(&status);
-        let silent_entries = map
+        let silent_map_nodes = map
             .nodes
             .iter_mut()
             .filter(|(id, _)| silent_nodes.contains(id));
-        silent_entries.for_each(|(_, node)| node.state = NodeState::Down);
+        silent_map_nodes.for_each(|(_, node)| node.state = NodeState::Down);
         let shapes = Shapes::settled(&status.map);
         Self {
             tolerance: map.tolerance(shapes.widest),
@@ -186,7 +195,8 @@ impl Health {
         }
     }
 
-    /// Bases the tolerance on the widest stripes. Call it before [`Self::with_stripes`].
+    /// Sets the shapes, and recomputes the tolerance for the widest one. Call this before
+    /// [`Self::with_stripes`].
     pub fn with_shapes(self, shapes: Shapes) -> Self {
         Self {
             tolerance: self.effective_map.tolerance(shapes.widest),
@@ -213,7 +223,8 @@ impl Health {
         self.silent_nodes.contains(&node) || self.status.suspected_nodes.contains(&node)
     }
 
-    /// How many more metadata replicas can be lost; `None` if a group is unavailable.
+    /// How many more metadata replica failures the cluster can tolerate; `None` if a group is
+    /// unavailable.
     pub fn tolerated_replica_failures(&self) -> Option<usize> {
         self.metadata
             .tolerated_failures()

@@ -17,7 +17,8 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId};
 use thiserror::Error;
 
-/// An action may fill at most this percentage of the capacity of the nodes that receive the data.
+/// An action is rejected if it would fill the receiving nodes beyond this percentage of their
+/// capacity.
 const FILL_PERCENT_MAX: u64 = 90;
 
 /// The flag that an operator must pass to confirm a risky action.
@@ -120,17 +121,18 @@ pub async fn drain(
         .values_mut()
         .filter(|disk| disk.node == node);
     disks.for_each(|disk| disk.state = DiskState::Draining);
-    // New stripes may become narrower, but the stored ones keep their shape until they are restriped.
-    let widest = Shapes::fetch(metadata, &map).await.widest;
+    // Use the widest shape in use. New stripes may become narrower after the drain, but stored
+    // stripes keep their shape until they are restriped.
+    let widest_shape = Shapes::fetch(metadata, &map).await.widest;
     let (current_tolerance, drained_tolerance) = (
-        planned_node_tolerance(&map, widest),
-        planned_node_tolerance(&drained_map, widest),
+        planned_node_tolerance(&map, widest_shape),
+        planned_node_tolerance(&drained_map, widest_shape),
     );
     if drained_tolerance < current_tolerance && !force {
         return Err(override_error(format!(
             "without node {node_number}, some objects would survive the loss of {} nodes instead of \
              {}: add a node first",
-            drained_tolerance.map_or("no more".to_owned(), |tolerance| tolerance.to_string()),
+            drained_tolerance.map_or("no".to_owned(), |tolerance| tolerance.to_string()),
             current_tolerance.unwrap_or(0)
         )));
     }
@@ -291,8 +293,8 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
     Ok(disks)
 }
 
-/// Fails if these disks hold misplaced shards. A disk gets such shards when it substitutes for a
-/// node that is briefly down.
+/// Fails if these disks hold misplaced shards. A disk receives misplaced shards when their assigned
+/// node is briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
@@ -314,7 +316,8 @@ pub async fn ensure_no_misplaced_shards(
     }
 }
 
-/// Permanently removes a node that [`close`] has closed and that holds no needed data.
+/// Permanently removes a node. [`close`] must have closed the node, and it must hold no data that
+/// is still needed.
 pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     commit_cluster_command(metadata, ClusterCommand::RemoveNode { node }).await?;
     Ok(format!(

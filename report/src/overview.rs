@@ -165,8 +165,8 @@ impl Overview {
         })
     }
 
-    /// Returns a disk as JSON. The fields that its node reports are null until the node's first
-    /// heartbeat.
+    /// Returns a disk as JSON. The fields that come from the disk's node are null until the node's
+    /// first heartbeat.
     fn disk_json(&self, id: DiskId, disk: &Disk) -> Value {
         let disk_status = self
             .health
@@ -192,10 +192,10 @@ impl Overview {
             DiskState::Poisoned => "lost",
         };
         json!({
-            "id": id.0, "state": state, "healthy": disk_status.map(|reported| reported.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_opening),
+            "id": id.0, "state": state, "healthy": disk_status.map(|reported_status| reported_status.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_opening),
             "folder": offline_disk.map(|offline_disk| &offline_disk.dir).filter(|dir| !dir.is_empty()), "why": offline_disk.map(|offline_disk| &offline_disk.reason),
-            "used_bytes": disk_status.map(|reported| reported.used_bytes), "capacity_bytes": disk_status.map(|reported| reported.capacity_bytes),
-            "shards": disk_status.map(|reported| reported.shards),
+            "used_bytes": disk_status.map(|reported_status| reported_status.used_bytes), "capacity_bytes": disk_status.map(|reported_status| reported_status.capacity_bytes),
+            "shards": disk_status.map(|reported_status| reported_status.shards),
         })
     }
 }

@@ -50,12 +50,12 @@ impl RemainingMoves {
             return Ok(Self::default());
         }
         let rates = fetch_rates(metadata).await?;
-        let total_slots = (map.groups.len() * TOTAL_SHARDS).max(1) as u64;
+        let total_slot_count = (map.groups.len() * TOTAL_SHARDS).max(1) as u64;
         let total_bytes = match total_bytes {
             Some(total_bytes) => total_bytes,
             None => stored_bytes(metadata).await?,
         };
-        let bytes = total_bytes / total_slots * (moving_slots + waiting_slots) as u64;
+        let bytes = total_bytes / total_slot_count * (moving_slots + waiting_slots) as u64;
         Ok(Self {
             moving_slots,
             waiting_slots,
@@ -74,7 +74,7 @@ impl RemainingMoves {
         if self.moving_slots + self.waiting_slots == 0 {
             return "rebalancing: nothing to move".to_owned();
         }
-        let time_text = match (self.rates.limits.slots, self.seconds_left()) {
+        let time_left_text = match (self.rates.limits.slots, self.seconds_left()) {
             (Some(0), _) if self.waiting_slots > 0 => {
                 "PAUSED: run `tenfour admin rebalance --resume` to continue".to_owned()
             }
@@ -86,7 +86,7 @@ impl RemainingMoves {
             .bytes_per_second
             .map_or(String::new(), |rate| format!(" at {}/s", ByteSize(rate)));
         format!(
-            "rebalancing: {} slots moving, {} queued, about {}{rate_text}; {time_text}",
+            "rebalancing: {} slots moving, {} queued, about {}{rate_text}; {time_left_text}",
             self.moving_slots,
             self.waiting_slots,
             ByteSize(self.bytes)

@@ -1,4 +1,4 @@
-//! Progress of repair.
+//! Reports the progress of shard repair.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
@@ -17,15 +17,15 @@ pub fn sum(status: &ClusterStatus) -> RepairProgress {
     total
 }
 
-/// Estimates the remaining repair time as that of the slowest node, at current rates. Returns
-/// `None` if shards are left but no node is rebuilding. Also returns `None` until a shard has been
-/// rebuilt, because the average shard size is then unknown.
+/// Estimates the remaining repair time, which is the time that the slowest node needs at its
+/// current rate. Returns `None` if shards are left but no node is rebuilding. Also returns `None`
+/// before the first shard has been rebuilt, because the average shard size is still unknown.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     let total = sum(status);
     if total.shards_left == 0 {
         return Some(0);
     }
-    let shard_bytes = total.bytes_rebuilt.checked_div(total.shards_rebuilt)?;
+    let average_shard_bytes = total.bytes_rebuilt.checked_div(total.shards_rebuilt)?;
     let active_nodes = status
         .repair
         .values()
@@ -42,7 +42,7 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
         };
         progress
             .shards_left
-            .saturating_mul(shard_bytes)
+            .saturating_mul(average_shard_bytes)
             .checked_div(rate)
     };
     status
@@ -71,7 +71,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
         0 if down_nodes.is_empty() => "nothing to do".to_owned(),
         // A node that is down keeps its slots, so nothing is rebuilt for it yet.
         0 => format!(
-            "waiting for {} to return or be taken out",
+            "waiting for {} to return or be marked out",
             down_nodes.join(", ")
         ),
         shards_left => format!(
@@ -145,11 +145,11 @@ mod tests {
             "an idle node is assumed to have the average rate"
         );
         assert_eq!(estimate(&[progress(100, 0)]), None, "no node is rebuilding");
-        let fresh_progress = RepairProgress {
+        let progress_before_first_shard = RepairProgress {
             shards_rebuilt: 0,
             bytes_rebuilt: 0,
             ..progress(100, 1000)
         };
-        assert_eq!(estimate(&[fresh_progress]), None);
+        assert_eq!(estimate(&[progress_before_first_shard]), None);
     }
 }

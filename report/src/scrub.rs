@@ -1,4 +1,4 @@
-//! Progress and findings of scrub.
+//! Reports the progress and findings of the disk scrub.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
@@ -43,7 +43,7 @@ pub fn to_text(total: &ScrubProgress) -> String {
             format!("scanning {disk_count} disks, {percent} % done")
         }
     };
-    let last_cycle = match total.ended_seconds_ago {
+    let last_cycle_text = match total.ended_seconds_ago {
         None => "not every disk has been scanned yet".to_owned(),
         Some(age) => format!(
             "every disk was fully scanned within the last {}",
@@ -51,7 +51,7 @@ pub fn to_text(total: &ScrubProgress) -> String {
         ),
     };
     format!(
-        "scrub: {activity}; {last_cycle}; bad shards since the nodes started: {}, awaiting repair: {}",
+        "scrub: {activity}; {last_cycle_text}; bad shards since the nodes started: {}, awaiting repair: {}",
         bad_shards(total),
         total.pending_rebuilds
     )

@@ -1,5 +1,6 @@
-//! The shapes of a cluster's stripes: that of new ones, and how many stored ones are wider. A wider
-//! stripe survives fewer node losses, until a gateway has restriped its objects.
+//! Reports the shape (number of data shards) of new stripes, and how many stored stripes are wider.
+//! A wider stripe survives fewer node losses. Gateways rewrite such stripes in the current shape
+//! (restriping).
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
@@ -12,14 +13,14 @@ use tenfour_types::Shape;
 pub struct Shapes {
     /// The shape of new stripes.
     pub current: Shape,
-    /// No stripe is wider than this, so it determines the cluster's tolerance.
+    /// The widest shape that any stripe may have. It determines the cluster's fault tolerance.
     pub widest: Shape,
     /// Number of stripes that are wider than `current`; `None` if that is not known.
     pub wider_stripes: Option<u64>,
 }
 
 impl Shapes {
-    /// Assumes that no stripe is wider than new ones.
+    /// Returns the shapes, assuming that no stored stripe is wider than the current shape.
     pub fn settled(map: &ClusterMap) -> Self {
         let current = map.shape();
         Self {
@@ -29,7 +30,7 @@ impl Shapes {
         }
     }
 
-    /// Assumes the worst, that there are full stripes.
+    /// Returns the shapes for the worst case, in which some stored stripes are 10+4.
     pub fn unknown(map: &ClusterMap) -> Self {
         let current = map.shape();
         Self {
@@ -39,7 +40,8 @@ impl Shapes {
         }
     }
 
-    /// Queries the metadata groups, unless no stripe can be wider than new ones.
+    /// Queries the metadata groups for the shapes in use. Skips the query if the current shape is
+    /// 10+4, because no stripe can be wider.
     pub async fn fetch(metadata: &Metadata, map: &ClusterMap) -> Self {
         let mut shapes = Self::settled(map);
         if shapes.current == Shape::FULL {
@@ -63,8 +65,8 @@ impl Shapes {
     /// Returns the line for `tenfour status`.
     pub fn to_text(&self, map: &ClusterMap) -> String {
         let (shape, tolerance) = (self.current, map.intended_node_tolerance());
-        let plural = if tolerance == 1 { "" } else { "s" };
-        let older_stripes = match self.wider_stripes {
+        let plural_suffix = if tolerance == 1 { "" } else { "s" };
+        let older_stripes_text = match self.wider_stripes {
             Some(0) => String::new(),
             Some(count) => {
                 format!("; {count} older stripes are wider, and are waiting to be restriped")
@@ -72,7 +74,7 @@ impl Shapes {
             None => "; the shapes of older stripes are not known yet".to_owned(),
         };
         format!(
-            "stripe shape: {shape}, to survive the loss of {tolerance} node{plural}{older_stripes}"
+            "stripe shape: {shape}, to survive the loss of {tolerance} node{plural_suffix}{older_stripes_text}"
         )
     }
 

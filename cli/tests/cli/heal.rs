@@ -416,7 +416,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     let offline_disk = status["disks_out"][0].as_str().expect("a string");
     assert!(
         offline_disk.starts_with("t22 of n2 in ")
-            && offline_disk.contains("disk-22/tenfour (late: "),
+            && offline_disk.contains("disk-22/tenfour (not ready yet: "),
         "{offline_disk}"
     );
     let children_path = format!("/proc/{0}/task/{0}/children", strace.0.id());

@@ -332,7 +332,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
     });
     let status = output_text(&run_tenfour(&cluster, &["status", "--verbose"]));
     assert!(
-        status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "),
+        status.contains("lifecycle: scan of 2") && status.contains("expired: objects 8 "),
         "{status}"
     );
 }

@@ -38,14 +38,14 @@ impl Context {
         Ok(Arc::new(Self { device, context }))
     }
 
-    /// Makes the context current on the calling thread, which must be one that this crate owns.
+    /// Makes the context current on the calling thread, which must be a thread that this crate
+    /// created.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         // SAFETY: the context is retained for the lifetime of `self`.
         unsafe { result::ctx::set_current(self.context) }.with_call_name("cuCtxSetCurrent")
     }
 
-    /// Makes the context current until the guard is dropped. Use this on threads that this crate
-    /// does not own.
+    /// Makes the context current until the guard is dropped. Use this on the application's threads.
     pub(super) fn enter_scoped(&self) -> Result<ContextGuard, DeviceError> {
         let previous_context = result::ctx::get_current().with_call_name("cuCtxGetCurrent")?;
         self.make_current()?;
@@ -58,8 +58,8 @@ impl Context {
             .with_call_name("cuDeviceGetAttribute")
     }
 
-    /// Whether memory that belongs to `context` can be used in this context.
-    /// `context` is null for memory from a CUDA memory pool, which is always accepted.
+    /// Whether memory that belongs to `context` can be used in this context. Memory from a CUDA
+    /// memory pool has a null `context`, and is always accepted.
     pub(super) fn matches(&self, context: sys::CUcontext) -> bool {
         context.is_null() || context == self.context
     }
@@ -104,7 +104,7 @@ impl LoadedModule {
     /// Loads the kernels. `context` must be current on the calling thread.
     pub(super) fn new(context: &Arc<Context>, source: &KernelSource) -> Result<Self, DeviceError> {
         Ok(Self {
-            module: load(context.device, source)?,
+            module: load_module(context.device, source)?,
             context: context.clone(),
         })
     }
@@ -122,8 +122,8 @@ impl Drop for LoadedModule {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
-        // SAFETY: the module was loaded in `new`, and every holder of its functions also holds the
-        // module.
+        // SAFETY: the module was loaded in `new`, and its function handles are always stored
+        // together with the module, so none outlives it.
         let _ = unsafe { result::module::unload(self.module) };
     }
 }
@@ -132,7 +132,7 @@ fn c_string(text: &str) -> CString {
     CString::new(text).unwrap_or_default()
 }
 
-fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
+fn load_module(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
     let load_ptx = |ptx: &str| {
         let ptx_string = c_string(ptx);
         // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call
@@ -140,12 +140,12 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
         unsafe { result::module::load_data(ptx_string.as_ptr().cast()) }
             .with_call_name("cuModuleLoadData")
     };
-    let err = match load_ptx(source.ptx) {
-        Err(err) if super::probe::compiler_is_present() => err,
+    let ptx_error = match load_ptx(source.ptx) {
+        Err(ptx_error) if super::probe::compiler_is_present() => ptx_error,
         result => return result,
     };
     tracing::info!(
-        error = %err,
+        error = %ptx_error,
         "the CUDA driver rejected the bundled PTX; compiling the GPU kernels from source"
     );
     let device_info = super::probe::device_info(device)?;

@@ -30,7 +30,7 @@ pub(crate) struct CudaSlot {
 }
 
 impl CudaDevice {
-    /// Must be called on the thread that will use the device.
+    /// Creates the device's streams. Must be called on the thread that will use the device.
     pub(crate) fn new(module: &Arc<Module>) -> Result<Self, DeviceError> {
         module.make_current()?;
         let lane_streams = (0..LANE_COUNT)
@@ -128,8 +128,8 @@ impl Device for CudaDevice {
     }
 }
 
-/// Copies a job's sources to the device: adjacent staged shards in one transfer, registered shards
-/// individually.
+/// Copies a job's sources to the device. Adjacent staged shards share one transfer, and each
+/// registered shard gets its own.
 fn copy_sources_to_device(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
     let Job {
         work,

@@ -1,4 +1,4 @@
-//! Memory known to the driver: pinned, registered and device memory.
+//! Memory that the CUDA driver manages: pinned, registered and device memory.
 //!
 //! Invariant: each allocation is freed once, after its last use. Memory that a hung device may
 //! still use is leaked instead.
@@ -60,8 +60,8 @@ impl Deref for PinnedMemory {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the allocation holds `bytes` initialised bytes and lives as long as `self`. A
-        // device writes to it only while the device owns the value.
+        // SAFETY: the allocation holds `bytes` initialised bytes and lives as long as `self`. The
+        // device writes to the memory only while a running batch owns this value.
         unsafe { slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -108,9 +108,9 @@ impl Drop for HostRegistration {
 /// Pins a range of this process's memory, so that the device can read it without a staging copy.
 /// The range stays pinned for as long as it is in `registrations`.
 ///
-/// `owner` must keep the range mapped; the driver rejects an unmapped range. If the range is
-/// unmapped too early, its old pages stay pinned. The device would then read stale data, and its
-/// output would fail verification.
+/// The driver rejects a range that is not mapped, and `owner` must keep the range mapped
+/// afterwards. If the range is unmapped while it is registered, its old pages stay pinned. The
+/// device would then read stale data, and its output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
     registrations: &Registrations,
@@ -172,7 +172,7 @@ impl DeviceMemory {
     ///
     /// # Safety
     /// `start` must be a multiple of 16, and point to `bytes` bytes of device memory that outlive
-    /// the returned value. Nothing else may use them while a method runs.
+    /// the returned value. Nothing else may use that memory while a method runs.
     pub unsafe fn adopt(
         module: &Arc<Module>,
         start: u64,
@@ -234,8 +234,8 @@ impl DeviceMemory {
         }
     }
 
-    /// Computes the parity of the first `stripes` stripes. Blocks the calling thread, with a
-    /// timeout.
+    /// Computes the parity of the first `stripes` stripes. Blocks the calling thread until the
+    /// kernel finishes or times out.
     pub fn encode(&mut self, stripes: usize, shard_bytes: usize) -> Result<(), DeviceError> {
         self.launch(stripes, shard_bytes, &Work::encode())?;
         self.finish()
@@ -251,10 +251,11 @@ impl DeviceMemory {
         present: [bool; TOTAL_SHARDS],
         requested: &[usize],
     ) -> Result<bool, DeviceError> {
-        let is_missing = |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
+        let is_missing_shard =
+            |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
         let has_enough_shards =
             present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
-        let Some(work) = (has_enough_shards && requested.iter().all(is_missing))
+        let Some(work) = (has_enough_shards && requested.iter().all(is_missing_shard))
             .then(|| Work::rebuild(present, requested))
             .flatten()
         else {
@@ -308,7 +309,7 @@ impl DeviceMemory {
         }
     }
 
-    /// Waits for all launched work.
+    /// Waits for all launched work, for at most `BATCH_TIMEOUT`.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
         let result = self.stream.finish(BATCH_TIMEOUT.scaled());
         // Leak the memory after a failure: the device may still be using it, so freeing it would

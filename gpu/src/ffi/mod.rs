@@ -1,11 +1,11 @@
 //! Safe wrappers for the CUDA driver, and a host build of the kernels for tests that run without a
 //! driver.
 //!
-//! `unsafe` is allowed here because the driver is a C library, loaded at run time, that takes host
-//! and device addresses.
+//! `unsafe` is allowed here because the driver is a C library that takes raw host and device
+//! addresses. It is loaded at run time.
 //!
 //! Invariant: memory passed to the driver is freed only after the driver has finished with it. If
-//! that cannot be confirmed, the memory is leaked.
+//! it is unknown whether the driver has finished, the memory is leaked.
 #![allow(unsafe_code)]
 
 mod context;

@@ -1,4 +1,5 @@
-//! The erasure coding kernels on a device, and streams for copies and launches.
+//! The erasure coding kernels on a device, and the CUDA streams that run copies and kernel
+//! launches.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -154,11 +155,11 @@ impl Stream {
         } in split_into_launches(stripes)
         {
             let batch = (&raw const *batch).cast_mut().cast::<c_void>();
-            let mut arguments = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
+            let mut all_parameters = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
             let parameters = if plan.is_empty() {
-                &mut arguments[..1]
+                &mut all_parameters[..1]
             } else {
-                &mut arguments[..]
+                &mut all_parameters[..]
             };
             // SAFETY: the parameters match the kernel; the caller guarantees the rest.
             unsafe { self.launch_function(function, (block_count, stripes), parameters)? };
@@ -219,7 +220,8 @@ impl Drop for Stream {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
-        // SAFETY: created in `new`; the driver keeps a stream until its work has completed.
+        // SAFETY: both handles were created in `new`; the driver keeps a stream until its work has
+        // completed.
         unsafe {
             if !self.end_event.is_null() {
                 let _ = result::event::destroy(self.end_event);

@@ -1,8 +1,8 @@
 //! A [`Device`] for tests that runs `kernel/code.cu` on the CPU, compiled by the local C++
 //! compiler.
 //!
-//! The compiler runs on first use, so that builds do not need one. Without a compiler, the tests
-//! fail if `CI` is set, and are otherwise skipped with a message.
+//! The compiler runs on first use, so that building the crate does not need a C++ compiler. Without
+//! a compiler, the tests fail if `CI` is set, and are otherwise skipped with a message.
 
 use std::ffi::c_void;
 use std::path::Path;
@@ -22,10 +22,10 @@ type HostKernel = unsafe extern "C" fn(u32, u32, *const c_void, *const c_void);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HostKernels([HostKernel; Kernel::ALL.len()]);
 
-/// Returns the kernels, compiling them on first use, or `None` without a compiler.
+/// Returns the kernels, which are compiled on first use. Returns `None` if there is no compiler.
 pub(crate) fn host_kernels() -> Option<HostKernels> {
     static HOST_KERNELS: OnceLock<Option<HostKernels>> = OnceLock::new();
-    *HOST_KERNELS.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load))
+    *HOST_KERNELS.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load_kernels))
 }
 
 /// Compiles a source file of this crate into a shared library in a temporary directory. Returns
@@ -33,8 +33,12 @@ pub(crate) fn host_kernels() -> Option<HostKernels> {
 pub(crate) fn compile(source_file: &str, library_name: &str) -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source_path = Path::new(env!("CARGO_MANIFEST_DIR")).join(source_file);
-    let cxx = std::env::var("CXX").ok();
-    for compiler in cxx.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
+    let preferred_compiler = std::env::var("CXX").ok();
+    for compiler in preferred_compiler
+        .as_deref()
+        .into_iter()
+        .chain(["c++", "g++", "clang++"])
+    {
         let mut command = Command::new(compiler);
         command.args([
             "-std=c++17",
@@ -69,7 +73,7 @@ pub(crate) fn compile(source_file: &str, library_name: &str) -> Option<tempfile:
     None
 }
 
-fn load(dir: tempfile::TempDir) -> HostKernels {
+fn load_kernels(dir: tempfile::TempDir) -> HostKernels {
     // SAFETY: the library is built from this crate's source, and has no initialisers.
     let library = unsafe { Library::new(dir.path().join("code.so")) }.unwrap();
     // Leak the library, so that no function pointer outlives its code.

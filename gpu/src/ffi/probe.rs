@@ -1,7 +1,7 @@
 //! Detects the driver, its version and its devices, without creating a context.
 //!
-//! Invariant: except for the two `*_is_present` checks, this module's functions may be called only
-//! after [`driver_is_present`] has returned `true`. If the driver's library is missing, the CUDA
+//! Invariant: this module's functions may be called only after [`driver_is_present`] has returned
+//! `true`. The two `*_is_present` checks are exempt. If the driver's library is missing, the CUDA
 //! bindings panic, and the caller has to catch the panic.
 
 use cudarc::driver::{result, sys};
@@ -24,14 +24,15 @@ pub struct FoundDevice {
 
 /// Whether the driver's library can be loaded.
 pub(crate) fn driver_is_present() -> bool {
-    // SAFETY: loads libcuda if there is one; its initialisers are the driver's own and may run at
+    // SAFETY: this loads libcuda if it is installed. The library's initialisers are safe to run at
     // any time.
     unsafe { sys::is_culib_present() }
 }
 
 /// Whether the run-time compiler's library can be loaded.
 pub(crate) fn compiler_is_present() -> bool {
-    // SAFETY: loads libnvrtc if there is one; its initialisers may run at any time.
+    // SAFETY: this loads libnvrtc if it is installed. The library's initialisers are safe to run at
+    // any time.
     unsafe { cudarc::nvrtc::sys::is_culib_present() }
 }
 
@@ -54,10 +55,10 @@ pub(crate) fn devices() -> Result<Vec<FoundDevice>, DeviceError> {
 
 /// Describes the device with this ordinal.
 pub(super) fn device_info(ordinal: i32) -> Result<FoundDevice, DeviceError> {
-    describe(ordinal).with_call_name("cuDeviceGetAttribute")
+    query_device(ordinal).with_call_name("cuDeviceGetAttribute")
 }
 
-fn describe(ordinal: i32) -> Result<FoundDevice, result::DriverError> {
+fn query_device(ordinal: i32) -> Result<FoundDevice, result::DriverError> {
     use sys::CUdevice_attribute::{
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR,
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,

@@ -15,7 +15,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use cudarc::driver::result;
-use cudarc::driver::sys::{self, CUdevice_attribute as Attribute, CUpointer_attribute as Pointer};
+use cudarc::driver::sys::{
+    self, CUdevice_attribute as DeviceAttribute, CUpointer_attribute as PointerAttribute,
+};
 use parking_lot::Mutex;
 use tenfour_types::Scaled;
 
@@ -26,15 +28,16 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::digest::{SUBTREE_BYTES, digest, subtree_count};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// Polling interval while waiting for a stream, which may have seconds of application work queued.
+/// Polling interval while waiting for an application's stream, which may have seconds of work
+/// queued.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// Size of the kernels' vector loads, and so the required alignment.
+/// Size of the kernels' vector loads. Memory must be aligned to this size.
 const VECTOR_BYTES: u64 = 16;
 
 /// Owns memory on a CUDA device, and keeps it allocated.
 ///
-/// Dropping the owner releases the memory. The drop can happen on any thread when a transfer
-/// completes, so it must not block.
+/// Dropping the owner releases the memory. The owner may be dropped on any thread when a transfer
+/// completes, so its `Drop` must not block.
 ///
 /// # Safety
 ///
@@ -54,7 +57,8 @@ pub unsafe trait CudaMemory: Send + Sync + 'static {
     fn is_writable(&self) -> bool;
 
     /// Returns a stream (`CUstream`) whose pending work still reads or writes the memory. That work
-    /// must finish before the memory is used. Handles 1 and 2 are the default streams.
+    /// must finish before the memory is used. The handle values 1 and 2 denote CUDA's default
+    /// streams.
     fn filled_by(&self) -> Option<u64> {
         None
     }
@@ -68,7 +72,7 @@ pub enum PointerError {
         "{0:#x} is not CUDA device memory: it is host memory, was freed, or was never allocated"
     )]
     Unknown(u64),
-    /// The address is host memory that is known to the driver.
+    /// The address is pinned or registered host memory.
     #[error("the memory at {0:#x} is host memory: pass it as a host buffer")]
     Host(u64),
     /// The range extends beyond its allocation.
@@ -213,8 +217,8 @@ impl CudaRegion {
         Ok(result?)
     }
 
-    /// Exports the memory as a DMA-BUF for other drivers, such as a network card's. Fails if the
-    /// device cannot run the BLAKE3 kernels on the memory.
+    /// Exports the memory as a DMA-BUF for other drivers, such as a network card's. Also fails if
+    /// the BLAKE3 kernels cannot run on the memory.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared_error = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
@@ -232,7 +236,7 @@ impl CudaRegion {
         if !self.address().is_multiple_of(VECTOR_BYTES) {
             return not_shared_error("the memory is not aligned to 16 bytes");
         }
-        let dma_buf_attribute = Attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
+        let dma_buf_attribute = DeviceAttribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
         if catch_driver_panic(|| self.worker.context.attribute(dma_buf_attribute))? == 0 {
             return not_shared_error(
                 "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
@@ -248,12 +252,12 @@ impl CudaRegion {
 
     /// Makes writes by another device, such as a network card, visible to this GPU.
     pub fn order_writes(&self) -> Result<(), DeviceError> {
-        use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as OWNER;
+        use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as ORDERED_FOR_OWNER;
         catch_driver_panic(|| {
             let context = &self.worker.context;
             let ordering = context
-                .attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING)?;
-            if ordering >= OWNER as i32 {
+                .attribute(DeviceAttribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING)?;
+            if ordering >= ORDERED_FOR_OWNER as i32 {
                 return Ok(());
             }
             let _context_guard = context.enter_scoped()?;
@@ -320,9 +324,9 @@ impl CudaRegion {
 }
 
 impl fmt::Debug for CudaRegion {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
-            out,
+            formatter,
             "CudaRegion({} bytes at {:#x})",
             self.bytes(),
             self.address()
@@ -335,13 +339,14 @@ impl fmt::Debug for CudaRegion {
 struct PointerInfo {
     ordinal: i32,
     is_managed: bool,
-    /// Context handle, or zero for pool memory.
+    /// Handle of the context that owns the memory, or zero for memory from a CUDA memory pool.
     context: usize,
     /// End of the allocation, or of the mapping that contains the address.
     end: u64,
 }
 
-/// Looks up an address range with the driver. Fails unless the whole range is memory of one device.
+/// Looks up an address range with the driver. Fails unless the whole range lies in the memory of a
+/// single device.
 fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError> {
     let end_address = address
         .checked_add(bytes as u64)
@@ -374,27 +379,27 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     let (mut context, mut start, mut size) = (ptr::null_mut::<u8>(), 0_u64, 0_usize);
     let attributes = [
         (
-            Pointer::CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
+            PointerAttribute::CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
             (&raw mut memory_type).cast(),
         ),
         (
-            Pointer::CU_POINTER_ATTRIBUTE_IS_MANAGED,
+            PointerAttribute::CU_POINTER_ATTRIBUTE_IS_MANAGED,
             (&raw mut is_managed).cast(),
         ),
         (
-            Pointer::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL,
+            PointerAttribute::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL,
             (&raw mut ordinal).cast(),
         ),
         (
-            Pointer::CU_POINTER_ATTRIBUTE_CONTEXT,
+            PointerAttribute::CU_POINTER_ATTRIBUTE_CONTEXT,
             (&raw mut context).cast(),
         ),
         (
-            Pointer::CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
+            PointerAttribute::CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
             (&raw mut start).cast(),
         ),
         (
-            Pointer::CU_POINTER_ATTRIBUTE_RANGE_SIZE,
+            PointerAttribute::CU_POINTER_ATTRIBUTE_RANGE_SIZE,
             (&raw mut size).cast(),
         ),
     ];
@@ -412,10 +417,10 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         )
     };
     let end_address = start.saturating_add(size as u64);
-    let is_device =
+    let is_device_memory =
         memory_type == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
     match status.result() {
-        Ok(()) if is_device && ordinal >= 0 && end_address > address => Ok(PointerInfo {
+        Ok(()) if is_device_memory && ordinal >= 0 && end_address > address => Ok(PointerInfo {
             ordinal,
             is_managed: is_managed != 0,
             context: context as usize,
@@ -435,7 +440,7 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     }
 }
 
-/// Exports a range as a DMA-BUF, rounded out to whole pages as the driver requires.
+/// Exports a range as a DMA-BUF. The range is extended to page boundaries, as the driver requires.
 fn export_dma_buf(
     worker: &DeviceWorker,
     address: u64,

@@ -1,5 +1,5 @@
 //! Copies between device and host memory, and hashes device memory. Each concurrent caller gets a
-//! lane: a stream with its own host and device buffers.
+//! lane, which is a CUDA stream with its own host and device buffers.
 //!
 //! Invariant: a caller's slice is never passed to the driver, so a hung device cannot write to the
 //! caller's host memory.
@@ -33,11 +33,11 @@ const SUBTREES_PER_BATCH: usize = 256;
 const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << SUBTREE_LEVELS;
 /// Size of a chaining value.
 const CHAINING_VALUE_BYTES: usize = 32;
-/// How long to wait for a lane's work. The timeout is long because the application's own work on
-/// the device may run first.
+/// How long to wait for a lane's work. The timeout is long because the device may run the
+/// application's own work first.
 const LANE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to spin while waiting for completion. Also the sleep interval between polls once the
-/// spinning has ended.
+/// How long to spin while waiting for completion. After that, the thread sleeps for this long
+/// between polls.
 const SPIN_DURATION: Duration = Duration::from_micros(50);
 
 /// One level of the hash tree. The layout must match the struct in `kernel/digest.cu` exactly.
@@ -198,7 +198,7 @@ impl DeviceWorker {
     /// multiple of 16.
     ///
     /// # Safety
-    /// `input_address` must point to that many subtrees of device memory.
+    /// `input_address` must point to `subtree_count * SUBTREE_BYTES` bytes of device memory.
     pub(super) unsafe fn chaining_values(
         &self,
         input_address: u64,
@@ -211,31 +211,34 @@ impl DeviceWorker {
         self.with_lane(|lane| {
             let scratch_address = match &mut lane.chaining_value_buffer {
                 Some(buffer) => buffer.start,
-                missing_buffer => {
-                    missing_buffer
+                unallocated_buffer => {
+                    unallocated_buffer
                         .insert(ChainingValueBuffer::new(&self.context)?)
                         .start
                 }
             };
             let mut chaining_values = Vec::with_capacity(subtree_count);
             for first_subtree in (0..subtree_count).step_by(SUBTREES_PER_BATCH) {
-                let batch_len = SUBTREES_PER_BATCH.min(subtree_count - first_subtree);
+                let batch_subtree_count = SUBTREES_PER_BATCH.min(subtree_count - first_subtree);
                 // SAFETY: the caller guarantees that the input is valid, and the lane owns the
                 // scratch buffer.
-                let values_address = unsafe {
-                    launch_levels(
+                let chaining_values_address = unsafe {
+                    launch_tree_levels(
                         lane,
                         kernels,
                         input_address,
                         scratch_address,
-                        (first_subtree, batch_len),
+                        (first_subtree, batch_subtree_count),
                     )?
                 };
-                let bytes = batch_len * CHAINING_VALUE_BYTES;
+                let bytes = batch_subtree_count * CHAINING_VALUE_BYTES;
                 // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe {
-                    lane.stream
-                        .copy_to_host(lane.staging.as_mut_ptr(), values_address, bytes)?;
+                    lane.stream.copy_to_host(
+                        lane.staging.as_mut_ptr(),
+                        chaining_values_address,
+                        bytes,
+                    )?;
                 };
                 lane.finish()?;
                 chaining_values.extend(lane.staging[..bytes].as_chunks::<CHAINING_VALUE_BYTES>().0);
@@ -295,7 +298,7 @@ impl DeviceWorker {
 /// # Safety
 /// The input at `input_address` must contain those subtrees, and `scratch_address` must be the
 /// start of a [`ChainingValueBuffer`].
-unsafe fn launch_levels(
+unsafe fn launch_tree_levels(
     lane: &Lane,
     kernels: &DigestKernels,
     input_address: u64,
@@ -314,13 +317,13 @@ unsafe fn launch_levels(
         count: node_count,
     };
     // SAFETY: guaranteed by the caller.
-    unsafe { launch_level(lane, kernels.chunk_kernel, chunk_level)? };
+    unsafe { launch_tree_level(lane, kernels.chunk_kernel, chunk_level)? };
     for _ in 0..SUBTREE_LEVELS {
         node_count /= 2;
         // SAFETY: each level reads one part of the scratch buffer and writes the other, and both
         // parts are large enough.
         unsafe {
-            launch_level(
+            launch_tree_level(
                 lane,
                 kernels.parent_kernel,
                 TreeLevel {
@@ -339,7 +342,7 @@ unsafe fn launch_levels(
 /// # Safety
 /// The addresses in `level` must point to device memory, and `function` must be one of the two
 /// digest kernels.
-unsafe fn launch_level(
+unsafe fn launch_tree_level(
     lane: &Lane,
     function: sys::CUfunction,
     mut level: TreeLevel,

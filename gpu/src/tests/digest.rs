@@ -20,9 +20,9 @@ impl VectorMemory for SimulatedMemory {
 }
 
 fn run_tree_level(program: &Program, level: [u64; 4], memory: &mut SimulatedMemory) {
-    let parameter: Vec<u8> = level.into_iter().flat_map(u64::to_le_bytes).collect();
+    let tree_level_bytes: Vec<u8> = level.into_iter().flat_map(u64::to_le_bytes).collect();
     let block_count = level[3].div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
-    program.run_grid((block_count, 1), &[&parameter, &[]], memory);
+    program.run_grid((block_count, 1), &[&tree_level_bytes, &[]], memory);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Checks the kernels' output byte for byte against the reference codec. Covers both
-//! `kernel/code.cu`, compiled as C++, and `kernel/code.ptx`, the CUDA compiler's output.
+//! Checks the kernels' output byte for byte against the reference codec. Covers both the source
+//! (`kernel/code.cu`, compiled as C++) and the CUDA compiler's output (`kernel/code.ptx`).
 
 use super::ptx::PtxDevice;
 use super::{Shards, loss_patterns, random_stripe};
@@ -112,7 +112,8 @@ fn ptx_rebuilds_every_loss_pattern() {
     check_all_loss_patterns(PtxDevice::new(), 64);
 }
 
-/// Tests lengths around thread, block and CRC block boundaries, up to the maximum.
+/// Tests shard lengths up to the maximum, around the sizes that one thread, one thread block and
+/// one CRC block cover.
 #[test]
 fn host_kernels_handle_many_shard_lengths() {
     let Some(kernels) = host_kernels() else {

@@ -34,19 +34,19 @@ struct Instruction {
     operands: Vec<Operand>,
 }
 
-/// A parsed kernel. Registers of all types share one numbering, which starts with the special
-/// registers.
+/// A parsed kernel. Registers of all types share one index space, in which the special registers
+/// come first.
 #[derive(Debug)]
 pub(super) struct Program {
     instructions: Vec<Instruction>,
     register_count: usize,
 }
 
-const BLOCK_REGISTER: usize = 0;
-const STRIPE_REGISTER: usize = 1;
-const THREAD_REGISTER: usize = 2;
+const BLOCK_INDEX_REGISTER: usize = 0;
+const STRIPE_INDEX_REGISTER: usize = 1;
+const THREAD_INDEX_REGISTER: usize = 2;
 
-/// The device's memory, in vectors of 16 bytes.
+/// The device's memory, accessed in vectors of 16 bytes.
 pub(super) trait VectorMemory {
     /// Returns the vector at `address`, a multiple of 16.
     fn vector_at(&mut self, address: u64) -> &mut [u8; 16];
@@ -61,9 +61,9 @@ impl Program {
         let parameter_count = signature.matches(".param").count() as u64;
         let mut operands_by_name: HashMap<&str, Operand> = HashMap::new();
         for (name, register) in [
-            ("%ctaid.x", BLOCK_REGISTER),
-            ("%ctaid.y", STRIPE_REGISTER),
-            ("%tid.x", THREAD_REGISTER),
+            ("%ctaid.x", BLOCK_INDEX_REGISTER),
+            ("%ctaid.y", STRIPE_INDEX_REGISTER),
+            ("%tid.x", THREAD_INDEX_REGISTER),
         ] {
             operands_by_name.insert(name, Operand::Register(register));
         }
@@ -179,9 +179,11 @@ impl Program {
             (0..stripe_count).flat_map(|stripe| (0..block_count).map(move |block| (stripe, block)))
         {
             for thread in 0..THREADS_PER_BLOCK {
-                (registers[BLOCK_REGISTER], registers[STRIPE_REGISTER]) =
-                    (u64::from(block), u64::from(stripe));
-                registers[THREAD_REGISTER] = u64::from(thread);
+                (
+                    registers[BLOCK_INDEX_REGISTER],
+                    registers[STRIPE_INDEX_REGISTER],
+                ) = (u64::from(block), u64::from(stripe));
+                registers[THREAD_INDEX_REGISTER] = u64::from(thread);
                 self.run_thread(&mut registers, parameters, memory);
             }
         }
@@ -205,58 +207,58 @@ impl Program {
             if guard.is_some_and(|predicate| registers[predicate] == 0) {
                 continue;
             }
-            let operand_value = |operand_index: usize| match operands[operand_index] {
+            let operand_u64 = |operand_index: usize| match operands[operand_index] {
                 Operand::Register(register) => registers[register],
                 Operand::Value(value) => value,
                 Operand::Memory(base, offset) => registers[base].wrapping_add_signed(offset),
             };
-            let operand_word = |operand_index: usize| operand_value(operand_index) as u32;
+            let operand_u32 = |operand_index: usize| operand_u64(operand_index) as u32;
             let result = match *opcode {
                 "ret" => return,
                 "bra" => {
-                    pc = operand_value(0) as usize;
+                    pc = operand_u64(0) as usize;
                     continue;
                 }
                 "mov.b64" | "mov.u64" | "mov.u32" | "mov.pred" | "cvt.u64.u32"
-                | "cvta.to.global.u64" => operand_value(1),
-                "cvt.u32.u64" => u64::from(operand_word(1)),
-                "cvt.s64.s32" => i64::from(operand_word(1) as i32) as u64,
-                "and.b32" => u64::from(operand_word(1) & operand_word(2)),
-                "or.b32" => u64::from(operand_word(1) | operand_word(2)),
-                "xor.b32" => u64::from(operand_word(1) ^ operand_word(2)),
-                "shl.b32" => u64::from(operand_word(1) << operand_word(2)),
-                "shr.u32" => u64::from(operand_word(1) >> operand_word(2)),
+                | "cvta.to.global.u64" => operand_u64(1),
+                "cvt.u32.u64" => u64::from(operand_u32(1)),
+                "cvt.s64.s32" => i64::from(operand_u32(1) as i32) as u64,
+                "and.b32" => u64::from(operand_u32(1) & operand_u32(2)),
+                "or.b32" => u64::from(operand_u32(1) | operand_u32(2)),
+                "xor.b32" => u64::from(operand_u32(1) ^ operand_u32(2)),
+                "shl.b32" => u64::from(operand_u32(1) << operand_u32(2)),
+                "shr.u32" => u64::from(operand_u32(1) >> operand_u32(2)),
                 "shf.l.wrap.b32" => {
-                    let combined = u64::from(operand_word(2)) << 32 | u64::from(operand_word(1));
-                    combined << (operand_word(3) & 31) >> 32
+                    let combined = u64::from(operand_u32(2)) << 32 | u64::from(operand_u32(1));
+                    combined << (operand_u32(3) & 31) >> 32
                 }
-                "shl.b64" => operand_value(1) << operand_value(2),
-                "shr.u64" => operand_value(1) >> operand_value(2),
-                "add.s32" => u64::from(operand_word(1).wrapping_add(operand_word(2))),
-                "add.s64" => operand_value(1).wrapping_add(operand_value(2)),
-                "mul.lo.s64" => operand_value(1).wrapping_mul(operand_value(2)),
-                "mul.wide.u32" => u64::from(operand_word(1)) * u64::from(operand_word(2)),
+                "shl.b64" => operand_u64(1) << operand_u64(2),
+                "shr.u64" => operand_u64(1) >> operand_u64(2),
+                "add.s32" => u64::from(operand_u32(1).wrapping_add(operand_u32(2))),
+                "add.s64" => operand_u64(1).wrapping_add(operand_u64(2)),
+                "mul.lo.s64" => operand_u64(1).wrapping_mul(operand_u64(2)),
+                "mul.wide.u32" => u64::from(operand_u32(1)) * u64::from(operand_u32(2)),
                 "mul.wide.s32" => {
-                    (i64::from(operand_word(1) as i32) * i64::from(operand_word(2) as i32)) as u64
+                    (i64::from(operand_u32(1) as i32) * i64::from(operand_u32(2) as i32)) as u64
                 }
-                "prmt.b32" => u64::from(permute(operand_word(1), operand_word(2), operand_word(3))),
-                "setp.ge.u64" => u64::from(operand_value(1) >= operand_value(2)),
-                "setp.eq.b32" | "setp.eq.s32" => u64::from(operand_word(1) == operand_word(2)),
-                "setp.ne.s32" => u64::from(operand_word(1) != operand_word(2)),
-                "selp.b32" | "selp.u32" => u64::from(if operand_value(3) == 0 {
-                    operand_word(2)
+                "prmt.b32" => u64::from(permute(operand_u32(1), operand_u32(2), operand_u32(3))),
+                "setp.ge.u64" => u64::from(operand_u64(1) >= operand_u64(2)),
+                "setp.eq.b32" | "setp.eq.s32" => u64::from(operand_u32(1) == operand_u32(2)),
+                "setp.ne.s32" => u64::from(operand_u32(1) != operand_u32(2)),
+                "selp.b32" | "selp.u32" => u64::from(if operand_u64(3) == 0 {
+                    operand_u32(2)
                 } else {
-                    operand_word(1)
+                    operand_u32(1)
                 }),
-                "xor.pred" => operand_value(1) ^ operand_value(2),
-                "not.pred" => operand_value(1) ^ 1,
+                "xor.pred" => operand_u64(1) ^ operand_u64(2),
+                "not.pred" => operand_u64(1) ^ 1,
                 "ld.param.u32" => u64::from(u32::from_le_bytes(read_parameter(
                     parameters,
-                    operand_value(1),
+                    operand_u64(1),
                 ))),
-                "ld.param.u64" => u64::from_le_bytes(read_parameter(parameters, operand_value(1))),
+                "ld.param.u64" => u64::from_le_bytes(read_parameter(parameters, operand_u64(1))),
                 "ld.global.cs.v4.u32" | "ld.global.v4.u32" => {
-                    let vector = *memory.vector_at(operand_value(4));
+                    let vector = *memory.vector_at(operand_u64(4));
                     for (destination, bytes) in operands.iter().zip(vector.chunks_exact(4)) {
                         let Operand::Register(destination) = *destination else {
                             panic!("load destination {destination:?} is not a register")
@@ -268,9 +270,9 @@ impl Program {
                 }
                 "st.global.cs.v4.u32" | "st.global.v4.u32" => {
                     let words: Vec<u8> = (1..=4)
-                        .flat_map(|operand_index| operand_word(operand_index).to_le_bytes())
+                        .flat_map(|operand_index| operand_u32(operand_index).to_le_bytes())
                         .collect();
-                    memory.vector_at(operand_value(0)).copy_from_slice(&words);
+                    memory.vector_at(operand_u64(0)).copy_from_slice(&words);
                     continue;
                 }
                 unknown_opcode => panic!("unknown instruction {unknown_opcode}"),
@@ -283,7 +285,7 @@ impl Program {
             };
             registers[destination] = result;
         }
-        panic!("the kernel ended without ret");
+        panic!("the PTX kernel ended without a `ret` instruction");
     }
 }
 
@@ -339,7 +341,7 @@ impl Device for PtxDevice {
     type Slot = HostSlot;
 
     fn name(&self) -> String {
-        "an interpreter".to_owned()
+        "PTX interpreter".to_owned()
     }
 
     fn allocate_slot(&mut self) -> Result<HostSlot, DeviceError> {

@@ -21,7 +21,7 @@ use crate::measure;
 use crate::selector::{CodecSelector, Cost, Costs, OffloadPolicy, Operation};
 
 /// Short enough for a test, but longer than scheduling delays on a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const TEST_BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
@@ -35,7 +35,7 @@ enum Fault {
     WrongBit,
     /// Writes no output.
     NoOutput,
-    /// Not a failure: each batch takes a second, and each poll is slow.
+    /// The device works correctly, but each batch takes a second, and each poll is slow.
     Slow,
 }
 
@@ -57,7 +57,7 @@ impl FaultSwitch {
 #[derive(Debug)]
 struct FaultyDevice {
     device: HostDevice,
-    switch: Arc<FaultSwitch>,
+    fault_switch: Arc<FaultSwitch>,
     launched_at: Instant,
 }
 
@@ -65,7 +65,7 @@ impl Device for FaultyDevice {
     type Slot = HostSlot;
 
     fn name(&self) -> String {
-        "a device with faults".to_owned()
+        "mock device with injected faults".to_owned()
     }
 
     fn allocate_slot(&mut self) -> Result<HostSlot, DeviceError> {
@@ -79,15 +79,15 @@ impl Device for FaultyDevice {
     fn launch(&mut self, lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
         let launch_error = || DeviceError::Driver {
             call: "cuLaunchKernel",
-            reason: "an error".to_owned(),
+            reason: "injected error".to_owned(),
         };
-        match self.switch.get() {
+        match self.fault_switch.get() {
             Fault::LaunchFails => return Err(launch_error()),
             Fault::Panics => std::panic::panic_any("no cuFoo"),
             Fault::LaunchHangs => {
-                let guard = self.switch.0.lock().unwrap();
+                let guard = self.fault_switch.0.lock().unwrap();
                 drop(
-                    self.switch
+                    self.fault_switch
                         .1
                         .wait_while(guard, |fault| *fault == Fault::LaunchHangs)
                         .unwrap(),
@@ -99,7 +99,7 @@ impl Device for FaultyDevice {
         self.device.launch(lane, jobs)?;
         self.launched_at = Instant::now();
         for job in jobs {
-            match self.switch.get() {
+            match self.fault_switch.get() {
                 Fault::WrongBit => *job.slot.outputs_mut().last_mut().unwrap() ^= 1,
                 Fault::NoOutput => job.slot.outputs_mut().fill(0),
                 _ => {}
@@ -109,7 +109,7 @@ impl Device for FaultyDevice {
     }
 
     fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError> {
-        match self.switch.get() {
+        match self.fault_switch.get() {
             Fault::PollFails => Err(DeviceError::Driver {
                 call: "cuEventQuery",
                 reason: "the device is lost".to_owned(),
@@ -124,18 +124,19 @@ impl Device for FaultyDevice {
     }
 }
 
-/// Returns a codec on a device with this fault, its counters, and a switch to change the fault.
+/// Returns a codec whose device has `fault`, the codec's counters, and a switch to change the
+/// fault. Returns `None` if there is no C++ compiler.
 fn faulty_codec(
     fault: Fault,
     timeout: Duration,
 ) -> Option<(DeviceCodec<FaultyDevice>, Arc<Counters>, Arc<FaultSwitch>)> {
     let kernels = host_kernels()?;
-    let switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
-    let device_switch = switch.clone();
+    let fault_switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
+    let device_switch = fault_switch.clone();
     let open_device = move || {
         Ok(FaultyDevice {
             device: HostDevice::new(kernels),
-            switch: device_switch,
+            fault_switch: device_switch,
             launched_at: Instant::now(),
         })
     };
@@ -144,7 +145,7 @@ fn faulty_codec(
     Some((
         DeviceCodec::new(engine, best(), counters.clone()),
         counters,
-        switch,
+        fault_switch,
     ))
 }
 
@@ -206,7 +207,8 @@ fn load(counter: &std::sync::atomic::AtomicU64) -> u64 {
 
 #[test]
 fn healthy_device_is_used() {
-    let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::None, TEST_BATCH_TIMEOUT)
+    else {
         return;
     };
     for number in 1..=66 {
@@ -230,7 +232,8 @@ fn healthy_device_is_used() {
     );
 }
 
-/// Tests each fault with concurrent callers, both on the first stripe and after some successes.
+/// Injects each fault under concurrent callers, both before the first stripe and after some
+/// successful stripes.
 #[test]
 fn device_faults_are_invisible_to_callers() {
     let default_hook = std::panic::take_hook();
@@ -241,7 +244,7 @@ fn device_faults_are_invisible_to_callers() {
         }
     }));
     let faults = [
-        (Fault::LaunchFails, "cuLaunchKernel failed: an error"),
+        (Fault::LaunchFails, "cuLaunchKernel failed: injected error"),
         (Fault::PollFails, "cuEventQuery failed: the device is lost"),
         (Fault::NeverDone, "the GPU timed out after"),
         (Fault::LaunchHangs, "the GPU timed out after"),
@@ -255,7 +258,7 @@ fn device_faults_are_invisible_to_callers() {
     let shards = random_stripe(20_480, 7);
     for (fault, expected_message) in faults {
         for initial_successes in [0, 3] {
-            let Some((codec, counters, switch)) =
+            let Some((codec, counters, fault_switch)) =
                 faulty_codec(Fault::None, Duration::from_millis(300))
             else {
                 return;
@@ -263,7 +266,7 @@ fn device_faults_are_invisible_to_callers() {
             for _ in 0..initial_successes {
                 check_encode(&codec, &shards).unwrap();
             }
-            switch.set(fault);
+            fault_switch.set(fault);
             thread::scope(|scope| {
                 for _ in 0..4 {
                     scope.spawn(|| check_encode(&codec, &shards).unwrap());
@@ -279,7 +282,7 @@ fn device_faults_are_invisible_to_callers() {
                 "{fault:?}"
             );
             // The device stays disabled even if it would work again.
-            switch.set(Fault::None);
+            fault_switch.set(Fault::None);
             check_encode(&codec, &shards).unwrap();
             check_rebuild(&codec, &shards, &[0, 5]);
             assert!(
@@ -296,7 +299,8 @@ fn device_faults_are_invisible_to_callers() {
 /// and run on the CPU when no slot is free.
 #[test]
 fn stripes_are_batched_only_when_all_lanes_are_busy() {
-    let Some((codec, counters, switch)) = faulty_codec(Fault::NeverDone, Duration::from_secs(60))
+    let Some((codec, counters, fault_switch)) =
+        faulty_codec(Fault::NeverDone, Duration::from_secs(60))
     else {
         return;
     };
@@ -316,7 +320,7 @@ fn stripes_are_batched_only_when_all_lanes_are_busy() {
         assert_eq!(load(&counters.declined_stripes), 1);
         // Give the threads that hold slots time to submit their jobs.
         thread::sleep(Duration::from_millis(100));
-        switch.set(Fault::None);
+        fault_switch.set(Fault::None);
     });
     assert_eq!(
         (engine.batch_count(), load(&counters.stripes)),
@@ -327,7 +331,8 @@ fn stripes_are_batched_only_when_all_lanes_are_busy() {
 
 #[test]
 fn invalid_arguments_fail_as_on_the_cpu() {
-    let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::None, TEST_BATCH_TIMEOUT)
+    else {
         return;
     };
     let shards = random_stripe(128, 3);
@@ -392,7 +397,8 @@ fn invalid_arguments_fail_as_on_the_cpu() {
 
 #[test]
 fn selection_follows_measured_costs() {
-    let Some((codec, counters, switch)) = faulty_codec(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, fault_switch)) = faulty_codec(Fault::None, TEST_BATCH_TIMEOUT)
+    else {
         return;
     };
     let selector = CodecSelector::new(codec, OffloadPolicy::Measured, 2, counters.clone());
@@ -424,7 +430,7 @@ fn selection_follows_measured_costs() {
         (load(&counters.stripes), load(&counters.cpu_stripes)),
         (1, 3)
     );
-    switch.set(Fault::LaunchFails);
+    fault_switch.set(Fault::LaunchFails);
     check_encode(&selector, &shards).unwrap();
     check_encode(&selector, &shards).unwrap();
     assert_eq!(
@@ -440,7 +446,8 @@ fn selection_follows_measured_costs() {
 #[test]
 fn selector_compares_cpu_time_when_all_cores_are_encoding() {
     for (processor_count, expected_device_stripes) in [(1, 1), (2, 0)] {
-        let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
+        let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::None, TEST_BATCH_TIMEOUT)
+        else {
             return;
         };
         let selector = CodecSelector::new(
@@ -469,9 +476,9 @@ fn selector_compares_cpu_time_when_all_cores_are_encoding() {
 #[test]
 #[ignore = "suspends its own process; run as a subprocess by suspended_process_keeps_its_device"]
 fn stripe_in_flight_survives_sigstop() {
-    // Long enough for the threads to be scheduled after the process resumes.
+    // The timeout must be long enough for the threads to be scheduled after the process resumes.
     let timeout = Duration::from_secs(6);
-    let Some((codec, counters, _switch)) = faulty_codec(Fault::Slow, timeout) else {
+    let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::Slow, timeout) else {
         return;
     };
     thread::scope(|scope| {
@@ -515,7 +522,8 @@ fn suspended_process_keeps_its_device() {
 
 #[test]
 fn cpu_and_device_are_both_measured() {
-    let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, _fault_switch)) = faulty_codec(Fault::None, TEST_BATCH_TIMEOUT)
+    else {
         return;
     };
     let Costs(costs) =
@@ -543,7 +551,7 @@ fn cpu_and_device_are_both_measured() {
 
 #[test]
 fn device_encodes_and_rebuilds_every_shape() {
-    let Some((codec, counters, _)) = faulty_codec(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, _)) = faulty_codec(Fault::None, TEST_BATCH_TIMEOUT) else {
         return;
     };
     let shards = random_stripe(256, 1);

@@ -39,7 +39,7 @@ mod without_a_gpu {
 }
 
 /// Tests in which environment variables change the mock driver's behaviour.
-mod with_another_driver {
+mod with_configured_mock_driver {
     use std::path::PathBuf;
     use std::sync::Arc;
     use std::sync::mpsc::channel;
@@ -58,7 +58,7 @@ mod with_another_driver {
             .expect("the call did not return within 120 s; it is probably blocked in the driver")
     }
 
-    /// Scales timeouts down, since the mock driver hangs forever in these tests.
+    /// Shortens the timeouts, because these tests wait for a mock driver that hangs forever.
     fn shorten_timeouts() {
         TimeScale::try_from(0.1).unwrap().set_for_process();
     }
@@ -79,12 +79,12 @@ mod with_another_driver {
     #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hung_driver_counts_as_absent() {
         shorten_timeouts();
-        for mode in [OffloadPolicy::Measured, OffloadPolicy::Always] {
-            let OpenError { reason, .. } = run_with_timeout(move || Gpu::open(best(), mode, 1))
+        for policy in [OffloadPolicy::Measured, OffloadPolicy::Always] {
+            let OpenError { reason, .. } = run_with_timeout(move || Gpu::open(best(), policy, 1))
                 .expect_err("opening the GPU must fail when the driver hangs");
-            let is_reported = reason.starts_with("the GPU timed out after 6000 ms")
+            let is_expected_message = reason.starts_with("the GPU timed out after 6000 ms")
                 && reason.contains("nvidia-persistenced");
-            assert!(is_reported, "{reason}");
+            assert!(is_expected_message, "{reason}");
         }
     }
 
@@ -112,7 +112,7 @@ mod with_another_driver {
             let gpu = gpu.clone();
             move || (gpu.register((), 4096, 40 << 30), gpu.measure())
         });
-        // The timeout grows with the amount of memory.
+        // The timeout grows with the amount of memory that is registered.
         assert_eq!(
             register_result,
             Err(DeviceError::Hung(Duration::from_secs(10)))
@@ -157,8 +157,12 @@ mod with_another_driver {
 fn compile_mock_driver() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");
-    let cxx = std::env::var("CXX").ok();
-    for compiler in cxx.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
+    let preferred_compiler = std::env::var("CXX").ok();
+    for compiler in preferred_compiler
+        .as_deref()
+        .into_iter()
+        .chain(["c++", "g++", "clang++"])
+    {
         let mut command = Command::new(compiler);
         command.args([
             "-std=c++17",

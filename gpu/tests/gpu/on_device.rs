@@ -14,7 +14,7 @@ fn open_gpu() -> Gpu {
     Gpu::open(best(), OffloadPolicy::Always, 1).expect("these tests need a GPU")
 }
 
-fn counter(gpu: &Gpu, name: &str) -> u64 {
+fn counter_value(gpu: &Gpu, name: &str) -> u64 {
     gpu.counters()
         .into_iter()
         .find(|(counter_name, _)| *counter_name == name)
@@ -57,7 +57,8 @@ fn check_encode(gpu: &Gpu, shards: &Shards) {
     );
 }
 
-/// Encodes lengths around thread and block boundaries, with concurrent callers.
+/// Encodes from concurrent callers, with shard lengths around the sizes that one GPU thread and one
+/// thread block cover.
 pub fn encodes_many_lengths_from_many_threads() {
     let gpu = open_gpu();
     let lengths: Vec<usize> = (1..=70)
@@ -76,7 +77,7 @@ pub fn encodes_many_lengths_from_many_threads() {
     });
     println!("{gpu}: {:?}", gpu.counters());
     assert_eq!(gpu.failure(), None);
-    assert_eq!(counter(&gpu, "gpu_stripes"), 4 * lengths.len() as u64);
+    assert_eq!(counter_value(&gpu, "gpu_stripes"), 4 * lengths.len() as u64);
 }
 
 /// Reconstructs every set of up to four lost shards.
@@ -111,7 +112,7 @@ pub fn rebuilds_every_loss_pattern() {
         );
     }
     assert_eq!(gpu.failure(), None);
-    assert_eq!(counter(&gpu, "gpu_stripes"), 1470);
+    assert_eq!(counter_value(&gpu, "gpu_stripes"), 1470);
 }
 
 /// Encodes from registered memory, without a staging copy.
@@ -140,17 +141,20 @@ pub fn registered_memory_is_read_without_staging() {
         )
         .unwrap();
     assert!(parity == expected);
-    assert_eq!((gpu.failure(), counter(&gpu, "gpu_stripes")), (None, 1));
+    assert_eq!(
+        (gpu.failure(), counter_value(&gpu, "gpu_stripes")),
+        (None, 1)
+    );
 }
 
 /// Encodes and reconstructs data that is already in device memory.
 pub fn device_memory_is_encoded_and_rebuilt_in_place() {
     let gpu = open_gpu();
     let stripes: Vec<Shards> = (0..30).map(|seed| random_stripe(1 << 16, seed)).collect();
-    let all_shards: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
-    let mut memory = gpu.device_memory(all_shards.len()).unwrap();
+    let all_shard_bytes: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
+    let mut memory = gpu.device_memory(all_shard_bytes.len()).unwrap();
     let with_shards_zeroed = |lost_shards: &[usize]| {
-        let mut bytes = all_shards.clone();
+        let mut bytes = all_shard_bytes.clone();
         for stripe in bytes.chunks_exact_mut(14 << 16) {
             lost_shards
                 .iter()
@@ -162,7 +166,7 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
         .write(&with_shards_zeroed(&[10, 11, 12, 13]))
         .unwrap();
     memory.encode(stripes.len(), 1 << 16).unwrap();
-    assert!(memory.read(all_shards.len()).unwrap() == all_shards);
+    assert!(memory.read(all_shard_bytes.len()).unwrap() == all_shard_bytes);
     for lost_shards in [
         &[4][..],
         &[0, 12],
@@ -178,7 +182,7 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
                 .unwrap()
         );
         assert!(
-            memory.read(all_shards.len()).unwrap() == all_shards,
+            memory.read(all_shard_bytes.len()).unwrap() == all_shard_bytes,
             "{lost_shards:?}"
         );
     }

@@ -42,9 +42,12 @@ impl Vector for V {
     unsafe fn multiply(self, [low, high]: [__m128i; 2]) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
-            let mask = _mm_set1_epi8(15);
-            let low = _mm_shuffle_epi8(low, _mm_and_si128(self.0, mask));
-            let high = _mm_shuffle_epi8(high, _mm_and_si128(_mm_srli_epi64::<4>(self.0), mask));
+            let nibble_mask = _mm_set1_epi8(15);
+            let low = _mm_shuffle_epi8(low, _mm_and_si128(self.0, nibble_mask));
+            let high = _mm_shuffle_epi8(
+                high,
+                _mm_and_si128(_mm_srli_epi64::<4>(self.0), nibble_mask),
+            );
             Self(_mm_xor_si128(low, high))
         }
     }
@@ -70,7 +73,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
         // SAFETY: the CPU supports the instruction set, 16 bytes are writable, and `destination` is
-        // a multiple of 16.
+        // aligned to 16 bytes.
         unsafe { _mm_stream_si128(destination.cast(), self.0) };
     }
 

@@ -1,5 +1,5 @@
-//! Tests regions with the mock driver in `tests/driver/cuda.cpp`. The process is killed if the CPU
-//! accesses the mock's device memory directly.
+//! Tests regions with the mock driver in `tests/driver/cuda.cpp`. If the CPU accesses the mock's
+//! device memory directly, the process crashes.
 //!
 //! The dynamic loader's search path is fixed at process start, so the tests run in a child process.
 
@@ -101,11 +101,11 @@ fn random_bytes(bytes: usize) -> Vec<u8> {
 #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn copies_both_ways_and_hashes_on_device() {
     let devices = CudaDevices::default();
-    let max_len = (64 << 20) + SUBTREE_BYTES + 5;
-    let region = devices.region(Allocation::new(max_len)).unwrap();
-    let bytes = random_bytes(max_len);
+    let region_bytes = (64 << 20) + SUBTREE_BYTES + 5;
+    let region = devices.region(Allocation::new(region_bytes)).unwrap();
+    let bytes = random_bytes(region_bytes);
     region.write(0, &bytes).unwrap();
-    let mut read_back = vec![0; max_len];
+    let mut read_back = vec![0; region_bytes];
     region.read(0, &mut read_back).unwrap();
     assert!(read_back == bytes);
     for length in [
@@ -115,9 +115,9 @@ fn copies_both_ways_and_hashes_on_device() {
         SUBTREE_BYTES,
         SUBTREE_BYTES + 1,
         3 * SUBTREE_BYTES + 17,
-        max_len,
+        region_bytes,
     ] {
-        let start_offset = (max_len - length).min(48);
+        let start_offset = (region_bytes - length).min(48);
         let digest = region.blake3(start_offset..start_offset + length).unwrap();
         assert_eq!(
             digest,
@@ -190,7 +190,7 @@ fn non_device_memory_is_rejected() {
     assert_eq!(
         region_error(BorrowedRange(start, 1)),
         PointerError::Unknown(start),
-        "the memory was freed"
+        "freed memory should be rejected"
     );
 }
 
@@ -304,9 +304,9 @@ fn runs_against_mock_driver() {
             .env(variable, value);
         let process_output = command.output().unwrap();
         let stdout = String::from_utf8_lossy(&process_output.stdout);
-        let passed = process_output.status.success() && stdout.contains("1 passed; 0 failed");
+        let has_passed = process_output.status.success() && stdout.contains("1 passed; 0 failed");
         assert!(
-            passed,
+            has_passed,
             "{test_name}: {stdout}{}",
             String::from_utf8_lossy(&process_output.stderr)
         );
