@@ -146,9 +146,17 @@ impl Minio {
 /// its pinned versions, and then `target`. Both programs must be in one directory, because `mc` is
 /// also the name of Midnight Commander.
 fn find_program_dir() -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
-        .find(|dir| dir.join("minio").is_file() && dir.join("mc").is_file())
-        .or_else(|| installed_tool("minio/bin"))
+    let find_in_path = |programs: &[&str]| {
+        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
+            .find(|dir| programs.iter().all(|program| dir.join(program).is_file()))
+    };
+    find_in_path(&["minio", "mc"]).or_else(|| {
+        if find_in_path(&["micromamba"]).is_none() {
+            eprintln!("SKIPPED: neither MinIO nor micromamba, which installs it, is on the PATH");
+            return None;
+        }
+        installed_tool("minio/bin")
+    })
 }
 
 #[test]
