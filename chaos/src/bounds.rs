@@ -22,22 +22,22 @@ use tenfour_types::MetaGroupId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-const CLUSTER_SIZE: (u32, u16) = (14, 2);
+const NODE_COUNT: u32 = 14;
+const GATEWAY_COUNT: u16 = 2;
 /// Maximum object size. Object sizes are spread evenly between 1 byte and this value.
 const OBJECT_BYTES_MAX: u64 = 8 << 20;
 /// Number of concurrent writers.
 const WRITER_COUNT: u64 = 4;
-/// A probe (a PUT and a GET that test whether the cluster serves) fails if it takes longer than
-/// this.
+/// Timeout of a probe, which is a PUT and a GET that test whether the cluster serves requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of probe keys: enough to cover every metadata group.
+/// Number of probe keys. There are enough keys to reach every metadata group.
 const PROBE_KEY_COUNT: u32 = 12;
 /// Duration of each read latency measurement.
 const READ_DURATION: Duration = Duration::from_secs(12);
 /// Time for the failure detector to mark a silent node as down.
 const DETECTION_TIME: Duration = Duration::from_secs(6);
-/// Timeout of each wait. It is longer than the recovery time limits, so that a run that exceeds a
-/// limit still yields a measurement.
+/// Timeout of each wait. The timeout exceeds the recovery time limits, so that a slow recovery is
+/// still measured.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Options of `tenfour-chaos bounds`.
@@ -64,8 +64,8 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     let options = ClusterOptions {
         program: resolve_binary(arguments.tenfour.as_deref())?,
-        nodes: CLUSTER_SIZE.0,
-        gateways: CLUSTER_SIZE.1,
+        nodes: NODE_COUNT,
+        gateways: GATEWAY_COUNT,
         is_isolated: false,
         // Cached reads would hide the effect of a dead node.
         cache: false,
@@ -86,12 +86,12 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
         unit,
     } in &measurements
     {
-        let verdict = if measured_value <= limit {
+        let exceeded_marker = if measured_value <= limit {
             ""
         } else {
             "   EXCEEDED"
         };
-        println!("{label:<58}{measured_value:>10.1} {unit}{limit:>10.1} {unit}{verdict}");
+        println!("{label:<58}{measured_value:>10.1} {unit}{limit:>10.1} {unit}{exceeded_marker}");
     }
     Ok(measurements
         .iter()
@@ -220,7 +220,7 @@ async fn measure_get_p99_with_dead_node(
     object_count: u64,
 ) -> Result<f64> {
     cluster.block_restart("node-03")?;
-    kill_matching(cluster, |name| name == "node-03")?;
+    kill_matching_processes(cluster, |name| name == "node-03")?;
     sleep(DETECTION_TIME).await;
     let p99 = measure_get_p99_ms(clients, object_count).await;
     cluster.allow_restart("node-03")?;
@@ -242,14 +242,14 @@ async fn measure_leader_failover(cluster: &Cluster, clients: &[S3]) -> Result<f6
         .group(group)
         .and_then(|group_status| group_status.leader)
         .context("the metadata group has no leader")?;
-    kill_matching(cluster, |name| name == format!("meta-{leader_id}"))?;
+    kill_matching_processes(cluster, |name| name == format!("meta-{leader_id}"))?;
     let recovery_seconds = measure_seconds_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     recovery_seconds
 }
 
 async fn measure_full_restart(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
-    kill_matching(cluster, |_| true)?;
+    kill_matching_processes(cluster, |_| true)?;
     let recovery_seconds = measure_seconds_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     recovery_seconds
@@ -277,7 +277,7 @@ async fn measure_wiped_node_repair(cluster: &Cluster) -> Result<f64> {
     Ok(started_at.elapsed().as_secs_f64())
 }
 
-fn kill_matching(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
+fn kill_matching_processes(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
     for (_, pid) in cluster
         .pids()
         .into_iter()

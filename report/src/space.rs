@@ -1,7 +1,7 @@
 //! Disk space usage, and how much of the free space is usable.
 //!
-//! Every node reports its disks' usage to the metadata service. A stripe is spread over many nodes,
-//! so free space on a few large disks is unusable once the others are full.
+//! Every node reports its disks' usage to the metadata service. A stripe needs space on many nodes,
+//! so the free space on a few large disks becomes unusable once the other disks are full.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
@@ -11,11 +11,11 @@ use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity_by_disk}
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId};
 
-/// `1 / UNUSABLE_DIVISOR` of each disk is assumed to stay empty. The ends of segments go unused,
-/// because a record that does not fit there goes into the next segment.
+/// `1 / UNUSABLE_DIVISOR` of each disk is assumed to stay empty. This accounts for the unused end
+/// of each segment file: a record that does not fit there goes into the next segment.
 const UNUSABLE_DIVISOR: u64 = 64;
 
-/// Combined usage of a set of disks, excluding those that are out of service.
+/// Combined usage of a set of disks. Disks that are out of service are excluded.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SpaceUsage<'a> {
     /// Bytes used by shards.
@@ -27,8 +27,8 @@ pub struct SpaceUsage<'a> {
 }
 
 impl<'a> SpaceUsage<'a> {
-    /// Sums the usage of the disks that accept shards, excluding those that are draining, out or
-    /// waiting for admission.
+    /// Sums the usage of the disks that accept shards. Excludes disks that are draining, marked out
+    /// or waiting for admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
         Self::sum(status, |node, disk| accepts_shards(&status.map, node, disk))
     }
@@ -87,7 +87,7 @@ pub struct ObjectSpace {
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
 pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
-    let node_free_bytes = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
+    let free_bytes_of_node_disks = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
         let writable_disks = disks
             .iter()
             .filter(|disk| disk.healthy && accepts_shards(&status.map, *node, disk.disk));
@@ -95,17 +95,17 @@ pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
             .filter(|free_bytes_by_disk| !free_bytes_by_disk.is_empty())
     };
     let shape = status.map.shape();
-    let space = free_capacity_by_disk(
+    let shard_capacity = free_capacity_by_disk(
         &status
             .disks
             .iter()
-            .filter_map(node_free_bytes)
+            .filter_map(free_bytes_of_node_disks)
             .collect::<Vec<_>>(),
         shape,
     );
     ObjectSpace {
-        total_bytes: shape.data_share(space.shard_bytes),
-        full_width_bytes: shape.data_share(space.full_tolerance_bytes),
+        total_bytes: shape.data_share(shard_capacity.shard_bytes),
+        full_width_bytes: shape.data_share(shard_capacity.full_tolerance_bytes),
     }
 }
 
@@ -164,8 +164,8 @@ pub fn as_json(status: &ClusterStatus) -> Value {
     json!({
         "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
         "object_bytes_left": object_space.total_bytes, "object_bytes_left_at_full_width": object_space.full_width_bytes,
-        "fullest": usage.fullest_disk.map(|(node, target)| json!({
-            "node": node.0, "target": target.disk.0, "used_percent": fill_ratio(target) * 100.0,
+        "fullest": usage.fullest_disk.map(|(node, disk)| json!({
+            "node": node.0, "target": disk.disk.0, "used_percent": fill_ratio(disk) * 100.0,
         })),
     })
 }
@@ -282,11 +282,14 @@ mod tests {
                 },
             );
         }
-        let empty_space = object_bytes_left(&status(&map, [0; 14]));
+        let space_of_empty_cluster = object_bytes_left(&status(&map, [0; 14]));
         assert_eq!(
-            (empty_space.total_bytes >> 20, empty_space.full_width_bytes),
-            (6300, empty_space.total_bytes),
-            "nearly 640 MiB for each of the ten data shards"
+            (
+                space_of_empty_cluster.total_bytes >> 20,
+                space_of_empty_cluster.full_width_bytes
+            ),
+            (6300, space_of_empty_cluster.total_bytes),
+            "an empty cluster should have nearly 640 MiB for each of the ten data shards"
         );
         let full_status = status(&map, [635; 14]);
         assert_eq!(

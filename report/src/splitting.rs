@@ -56,7 +56,8 @@ pub fn as_json(splits: &Splits) -> Value {
     json!({ "current": split_json, "objects_max": splits.objects_max })
 }
 
-/// Returns each group's object count, or an empty map while usage is still being counted.
+/// Returns each group's object count, or an empty map while the initial count of bucket usage is
+/// still running.
 pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
@@ -65,10 +66,10 @@ pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, 
         .into_iter()
         .map(|group| (group, 0))
         .collect();
-    for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
+    for bucket_batch in buckets.chunks(USAGE_BUCKETS_MAX) {
         for (group, response) in metadata
             .query_all(&IndexQuery::Usage {
-                buckets: batch.to_vec(),
+                buckets: bucket_batch.to_vec(),
             })
             .await?
         {

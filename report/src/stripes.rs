@@ -10,11 +10,11 @@ use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows per query: the maximum for one response. That many rows take at most about 1.5 MB, well
-/// within the message limit of 4 MiB.
+/// Rows per query, which is the maximum for one response. That many rows take at most about 1.5 MB,
+/// well within the message limit of 4 MiB.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// Time after which `stored_bytes` stops scanning and returns a partial sum.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
+const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns all stripes in id order. After a metadata group split, a stripe may have a row in both
 /// groups; these rows are merged.
@@ -38,11 +38,11 @@ pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportEr
     }
     rows.sort_by_key(|row| row.id);
     rows.dedup_by(|duplicate, row| {
-        let is_same = duplicate.id == row.id;
-        if is_same {
+        let is_same_stripe = duplicate.id == row.id;
+        if is_same_stripe {
             row.live_bytes = row.live_bytes.saturating_add(duplicate.live_bytes);
         }
-        is_same
+        is_same_stripe
     });
     Ok(rows)
 }
@@ -50,7 +50,7 @@ pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportEr
 /// Returns the bytes that all stripes take on disk, or a partial sum on timeout.
 pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     let mut bytes = 0;
-    let deadline = Instant::now() + COUNT_TIMEOUT.scaled();
+    let deadline = Instant::now() + STORED_BYTES_SCAN_TIMEOUT.scaled();
     for group in metadata.index_groups() {
         let mut cursor = None;
         while let Some(rows) = fetch_page(
@@ -73,8 +73,7 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     Ok(bytes)
 }
 
-/// Counts the misplaced shards on these disks, which are shards whose assigned disk is a different
-/// one.
+/// Counts the misplaced shards on `disks`. A shard is misplaced if it is not on its assigned disk.
 pub async fn count_misplaced_shards(
     metadata: &Metadata,
     disks: &[DiskId],
@@ -120,14 +119,14 @@ pub async fn fetch_page(
     Ok(Some(page).filter(|page| !page.is_empty()))
 }
 
-/// Whether a metadata group serves a linearizable read in time, which requires a working leader and
-/// a majority.
+/// Whether a metadata group serves a linearizable read within `response_timeout`. Such a read
+/// requires a working leader and a majority of the replicas.
 pub(crate) async fn is_responsive(
     metadata: &Metadata,
     group: MetaGroupId,
     response_timeout: Duration,
 ) -> bool {
-    let probe = metadata.query(
+    let probe_query = metadata.query(
         group,
         IndexQuery::StripesWithOverrides {
             after: None,
@@ -135,7 +134,7 @@ pub(crate) async fn is_responsive(
         },
     );
     matches!(
-        timeout(response_timeout, probe).await,
+        timeout(response_timeout, probe_query).await,
         Ok(Ok(_) | Err(MetadataError::GroupSplit))
     )
 }
@@ -159,20 +158,21 @@ pub struct StripeRedundancy {
 }
 
 impl StripeRedundancy {
-    /// Scans the stripes with misplaced shards, and then all stripes if any placement group is
-    /// degraded. Each pass has its own time limit.
+    /// Scans the stripes with misplaced shards. If any placement group is degraded, a second pass
+    /// scans all stripes. Each pass has its own time limit.
     pub(crate) async fn scan(
         metadata: &Metadata,
         map: &ClusterMap,
         groups: &[MetaGroupId],
-        misplaced_timeout: Duration,
+        misplaced_scan_timeout: Duration,
         full_scan_timeout: Duration,
     ) -> Self {
         let query = |cursor| IndexQuery::StripesWithOverrides {
             after: cursor,
             limit: ROWS_PER_QUERY,
         };
-        let misplaced_scan = Self::run_pass(metadata, map, groups, query, misplaced_timeout).await;
+        let misplaced_scan =
+            Self::run_pass(metadata, map, groups, query, misplaced_scan_timeout).await;
         let are_all_groups_healthy = map.groups_at_full_width() == map.groups.len();
         if are_all_groups_healthy || full_scan_timeout.is_zero() {
             return Self {
@@ -207,8 +207,8 @@ impl StripeRedundancy {
         }
     }
 
-    /// Runs one scan over the given metadata groups. An error or the time limit leaves the result
-    /// incomplete.
+    /// Runs one scan over the given metadata groups. After an error or a timeout, returns a partial
+    /// result with `is_complete` false.
     async fn run_pass(
         metadata: &Metadata,
         map: &ClusterMap,
@@ -258,7 +258,7 @@ pub fn to_text(redundancy: &StripeRedundancy) -> String {
     let total_text = redundancy
         .scanned_count
         .map_or(String::new(), |stripe_count| format!(" of {stripe_count}"));
-    let worst_text = match (
+    let worst_stripe_text = match (
         redundancy.degraded_count,
         redundancy.unreadable_count,
         redundancy.worst_tolerance,
@@ -271,13 +271,13 @@ pub fn to_text(redundancy: &StripeRedundancy) -> String {
         }
         (_, unreadable_count, _) => format!("; {unreadable_count} of them cannot be read now"),
     };
-    let caveat = if redundancy.has_exact_counts {
+    let incomplete_suffix = if redundancy.has_exact_counts {
         ""
     } else {
         " (not all stripes were counted)"
     };
     format!(
-        "stripes below full width: {}{total_text}{worst_text}{caveat}",
+        "stripes below full width: {}{total_text}{worst_stripe_text}{incomplete_suffix}",
         redundancy.degraded_count
     )
 }

@@ -16,10 +16,10 @@ const UNITS: [(&str, u64); 5] = [
 /// A quantity that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    /// Not a [`ByteSize`].
+    /// The text is not a valid [`ByteSize`].
     #[error("invalid size {0:?}: expected a value such as 512, 64KiB, 1.5GiB or 18TB")]
     Size(String),
-    /// Not a [`Period`].
+    /// The text is not a valid [`Period`].
     #[error("invalid duration {0:?}: expected a value such as 90s, 10m, 1h, 7d or 0")]
     Period(String),
 }
@@ -38,7 +38,7 @@ impl ByteSize {
     }
 }
 
-/// Splits a quantity into its number and its unit, in lower case.
+/// Splits a quantity into its number and its unit. The unit is returned in lower case.
 fn split_unit(text: &str) -> (&str, String) {
     let text = text.trim();
     let number = text.trim_end_matches(|character: char| character.is_ascii_alphabetic());
@@ -46,8 +46,9 @@ fn split_unit(text: &str) -> (&str, String) {
     (number.trim_end(), unit.to_ascii_lowercase())
 }
 
-/// Returns the bytes in a unit: `g` and `gb` are powers of 1000, `gi` and `gib` powers of 1024.
-fn size_factor(unit: &str) -> Option<u64> {
+/// Returns the number of bytes in a unit. Units such as `g` and `gb` are powers of 1000, and units
+/// such as `gi` and `gib` are powers of 1024.
+fn bytes_per_unit(unit: &str) -> Option<u64> {
     let prefix = unit.strip_suffix('b').unwrap_or(unit);
     let (letter, base) = match prefix.strip_suffix('i') {
         Some(letter) if !letter.is_empty() => (letter, 1024u64),
@@ -55,7 +56,7 @@ fn size_factor(unit: &str) -> Option<u64> {
     };
     let exponent = ["", "k", "m", "g", "t", "p"]
         .iter()
-        .position(|known| *known == letter)?;
+        .position(|known_letter| *known_letter == letter)?;
     Some(base.pow(exponent as u32))
 }
 
@@ -64,10 +65,11 @@ impl FromStr for ByteSize {
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let parse_error = || UnitError::Size(text.to_owned());
         let (number, unit) = split_unit(text);
-        let factor = size_factor(&unit).ok_or_else(parse_error)?;
+        let factor = bytes_per_unit(&unit).ok_or_else(parse_error)?;
         let number: f64 = number.parse().map_err(|_| parse_error())?;
         let bytes = number * factor as f64;
-        // 8.2 has no exact binary form, so `8.2MB` would otherwise be a byte short.
+        // Round decimal units. 8.2 has no exact floating-point value, so truncating `8.2MB` would
+        // lose a byte.
         let bytes = if factor.is_power_of_two() {
             bytes
         } else {
@@ -132,7 +134,8 @@ impl Default for Period {
     }
 }
 
-/// The units that are written, longest first. Every release reads these.
+/// The units used to format a period, with their length in milliseconds, largest first. Every
+/// release can parse these units.
 const PERIOD_UNITS: [(&str, u64); 4] = [
     ("days", 86_400_000),
     ("h", 3_600_000),
@@ -149,7 +152,7 @@ impl FromStr for Period {
             "" if number == "0" => 0,
             "ms" => 1,
             "s" | "sec" | "second" | "seconds" => 1000,
-            // A capital `M` could mean months.
+            // Reject a capital `M`, because it could mean months.
             "m" if !text.contains('M') => 60_000,
             "min" | "minute" | "minutes" => 60_000,
             "h" | "hour" | "hours" => 3_600_000,

@@ -1,4 +1,4 @@
-//! Bucket usage and quotas.
+//! Reports bucket usage and quotas.
 
 use crate::ReportError;
 use std::ops::Bound;
@@ -17,8 +17,8 @@ pub struct BucketUsageReport {
     pub quota: Quota,
 }
 
-/// Returns the usage of all buckets, or only of the named one, sorted by name. `None` while usage
-/// is still being counted.
+/// Returns the usage of all buckets, or only of the named one, sorted by name. Returns `None` while
+/// the initial count of usage is still running.
 pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,

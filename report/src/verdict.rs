@@ -26,7 +26,8 @@ pub enum State {
     Ok = 0,
     /// Needs attention within days.
     Warning = 1,
-    /// Needs attention now: data or service is lost, or could be after one more failure.
+    /// Needs attention now: data is unreadable or requests fail, or one more failure could cause
+    /// that.
     Critical = 2,
 }
 
@@ -48,7 +49,7 @@ type Finding = (State, String);
 pub struct Verdict {
     /// The severity of the worst finding.
     pub state: State,
-    /// The worst finding.
+    /// The text of the worst finding.
     pub summary: String,
     /// The other findings, worst first.
     pub findings: Vec<String>,
@@ -125,8 +126,8 @@ fn join_with_commas<T: ToString>(items: &[T]) -> String {
         .join(", ")
 }
 
-/// Returns the nodes that are marked out. Only an operator can return them to service or remove
-/// them.
+/// Returns the nodes that are marked out. Such a node stays out until an operator returns it to
+/// service or removes it.
 fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes
         .iter()
@@ -159,15 +160,16 @@ fn check_nodes(health: &Health) -> Finding {
              `tenfour admin lay-groups`.";
         return (State::Warning, text.to_owned());
     }
-    let is_member = |id: &NodeId| !matches!(state_label(map, *id), "waiting" | "empty" | "out");
-    let members: Vec<NodeId> = map.nodes.keys().copied().filter(is_member).collect();
+    let is_member_node =
+        |id: &NodeId| !matches!(state_label(map, *id), "waiting" | "empty" | "out");
+    let member_nodes: Vec<NodeId> = map.nodes.keys().copied().filter(is_member_node).collect();
     let is_down = |id: &NodeId| {
         effective_map
             .nodes
             .get(id)
             .is_some_and(|node| node.state == NodeState::Down)
     };
-    let down_nodes: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
+    let down_nodes: Vec<NodeId> = member_nodes.iter().copied().filter(is_down).collect();
     let (offline_disk_count, out_node_ids) = (describe_offline_disks(status).len(), out_nodes(map));
     let planned_tolerance = map
         .planned_tolerance(health.shapes.widest)
@@ -187,24 +189,24 @@ fn check_nodes(health: &Health) -> Finding {
         }
         Some(_) => State::Ok,
     };
-    let member_count = members.len();
+    let member_node_count = member_nodes.len();
     let availability_text = match (&down_nodes[..], offline_disk_count, &out_node_ids[..]) {
-        ([], 0, []) if member_count == 1 => "The only node is up".to_owned(),
-        ([], 0, []) => format!("All {member_count} nodes are up"),
-        ([], 0, [node]) => format!("{member_count} nodes are up, and {node} is out"),
+        ([], 0, []) if member_node_count == 1 => "The only node is up".to_owned(),
+        ([], 0, []) => format!("All {member_node_count} nodes are up"),
+        ([], 0, [node]) => format!("{member_node_count} nodes are up, and {node} is out"),
         ([], 0, nodes) => {
             format!(
-                "{member_count} nodes are up, and {} are out ({})",
+                "{member_node_count} nodes are up, and {} are out ({})",
                 nodes.len(),
                 join_with_commas(nodes)
             )
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], disk_count, _) => format!("{disk_count} disks are out of service"),
-        ([node], ..) => format!("Of {member_count} nodes, {node} is not responding"),
+        ([node], ..) => format!("Of {member_node_count} nodes, {node} is not responding"),
         (nodes, ..) => {
             format!(
-                "Of {member_count} nodes, {} are not responding ({})",
+                "Of {member_node_count} nodes, {} are not responding ({})",
                 nodes.len(),
                 join_with_commas(nodes)
             )
@@ -242,10 +244,10 @@ fn describe_tolerance(
     planned_tolerance: Tolerance,
     are_all_in_service: bool,
 ) -> String {
-    let qualifier = if are_all_in_service { "" } else { " more" };
+    let more_suffix = if are_all_in_service { "" } else { " more" };
     let format_count = |count, unit| {
         format!(
-            "any {count}{qualifier} {unit}{}",
+            "any {count}{more_suffix} {unit}{}",
             if count == 1 { "" } else { "s" }
         )
     };
@@ -259,7 +261,7 @@ fn describe_tolerance(
             format_count(disk_count, "disk")
         ),
         (node_count, disk_count) if node_count == disk_count => {
-            format!("the cluster can tolerate losing any {node_count}{qualifier}")
+            format!("the cluster can tolerate losing any {node_count}{more_suffix}")
         }
         (node_count, disk_count) => format!(
             "the cluster can tolerate losing {} or {}",
@@ -381,8 +383,8 @@ fn check_stripes(health: &Health) -> Option<Finding> {
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
-    // Repair's `shards_left` also counts intact shards that are only being moved. Report it only
-    // when no shard is moving, because it then counts only missing or damaged shards.
+    // Repair's `shards_left` also counts intact shards that are only being moved. Report that count
+    // only when no shard is moving, because it then covers only missing or damaged shards.
     let is_no_shard_moving = health.stripes.degraded_count == 0
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let shards_left = repair::sum(&health.status).shards_left;
@@ -393,7 +395,7 @@ fn check_stripes(health: &Health) -> Option<Finding> {
     (is_no_shard_moving && shards_left > 0).then_some((State::Warning, text))
 }
 
-/// Reports stripes that are too wide for the node losses that the cluster is meant to survive.
+/// Reports stripes that have too many shards to survive the intended number of node losses.
 fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
     let shape = shapes.current;
     let text = match shapes.wider_stripes {
@@ -419,11 +421,11 @@ fn check_garbage(health: &Health) -> Option<Finding> {
 }
 
 fn check_events(health: &Health) -> Option<Finding> {
-    let is_failing = health
+    let is_any_target_failing = health
         .event_backlogs
         .values()
         .any(|backlog| !backlog.error.is_empty());
-    is_failing.then(|| {
+    is_any_target_failing.then(|| {
         (
             State::Warning,
             "A bucket notification target is not accepting events.".to_owned(),
@@ -433,7 +435,7 @@ fn check_events(health: &Health) -> Option<Finding> {
 
 fn check_replication(health: &Health) -> Option<Finding> {
     let text = match &health.replication {
-        // An unavailable group has its own finding.
+        // If a metadata group is unavailable, `check_metadata` already reports that cause.
         None if health.unavailable_groups.is_empty() => "The replication queues could not be read.",
         Some(buckets)
             if buckets
@@ -466,8 +468,8 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Returns the status of a test cluster. Its disks of 100 GiB are assigned to the nodes
-    /// round-robin, so disk 1 is the first disk of node 1.
+    /// Returns the status of a test cluster. Each disk has 100 GiB. The disks are assigned to the
+    /// nodes round-robin, so disk 1 is the first disk of node 1.
     fn cluster(node_count: u32, disk_count: u32, used_bytes: u64) -> ClusterStatus {
         let mut status = ClusterStatus {
             leases: vec![(LeaseId(1), "gateway".to_owned())],
@@ -543,12 +545,12 @@ mod tests {
                 },
             )
         };
-        let silent_addresses = (reachable_count + 1..=3)
+        let unreachable_addresses = (reachable_count + 1..=3)
             .map(|replica| ([127, 0, 0, 1], replica as u16).into())
             .collect();
         MetadataStatus {
             replicas: (1..=reachable_count).map(replica_status).collect(),
-            unreachable: silent_addresses,
+            unreachable: unreachable_addresses,
         }
     }
 
@@ -556,7 +558,7 @@ mod tests {
         Health::new(reconcile(status), BTreeSet::new(), replicas(3))
     }
 
-    fn rate(status: ClusterStatus) -> (State, String) {
+    fn severity_and_summary(status: ClusterStatus) -> (State, String) {
         let verdict = Verdict::new(&health(status));
         (verdict.state, verdict.summary)
     }
@@ -567,10 +569,10 @@ mod tests {
         let map = Arc::make_mut(&mut status.map);
         map.node_losses = 1;
         map.groups = plan(map, 4);
-        let uncounted = crate::shapes::Shapes::unknown(map);
-        let counted = crate::shapes::Shapes {
+        let shapes_not_counted = crate::shapes::Shapes::unknown(map);
+        let shapes_with_wider_stripes = crate::shapes::Shapes {
             wider_stripes: Some(7),
-            ..uncounted
+            ..shapes_not_counted
         };
         let state_and_nodes = |health: Health| {
             (
@@ -578,22 +580,22 @@ mod tests {
                 health.tolerance.map(|tolerance| tolerance.nodes),
             )
         };
-        let one_down = with_nodes_in_state(status.clone(), 1, NodeState::Down);
+        let status_with_one_node_down = with_nodes_in_state(status.clone(), 1, NodeState::Down);
         assert_eq!(
             state_and_nodes(health(status.clone())),
             (State::Ok, Some(1))
         );
         assert_eq!(
-            state_and_nodes(health(one_down.clone())),
+            state_and_nodes(health(status_with_one_node_down.clone())),
             (State::Critical, Some(0))
         );
-        for shapes in [uncounted, counted] {
+        for shapes in [shapes_not_counted, shapes_with_wider_stripes] {
             assert_eq!(
                 state_and_nodes(health(status.clone()).with_shapes(shapes)),
                 (State::Warning, Some(0))
             );
             assert_eq!(
-                state_and_nodes(health(one_down.clone()).with_shapes(shapes)),
+                state_and_nodes(health(status_with_one_node_down.clone()).with_shapes(shapes)),
                 (State::Critical, None)
             );
         }
@@ -602,7 +604,7 @@ mod tests {
     #[test]
     fn summary_names_missing_nodes_and_the_tolerance() {
         let rate_with_nodes_down = |down_count| {
-            rate(with_nodes_in_state(
+            severity_and_summary(with_nodes_in_state(
                 cluster(14, 14, GIB),
                 down_count,
                 NodeState::Down,
@@ -629,27 +631,35 @@ mod tests {
         assert!(
             matches!(rate_with_nodes_down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
         );
-        assert!(rate(ClusterStatus::default()).1.contains("lay-groups"));
+        assert!(
+            severity_and_summary(ClusterStatus::default())
+                .1
+                .contains("lay-groups")
+        );
     }
 
     #[test]
     fn summary_gives_the_disk_tolerance_where_it_differs() {
-        let ok = |text: &str| (State::Ok, text.to_owned());
+        let ok_verdict = |text: &str| (State::Ok, text.to_owned());
         assert_eq!(
-            rate(cluster(1, 4, GIB)),
-            ok("The only node is up; the cluster can tolerate losing any 1 disk, but no node.")
+            severity_and_summary(cluster(1, 4, GIB)),
+            ok_verdict(
+                "The only node is up; the cluster can tolerate losing any 1 disk, but no node."
+            )
         );
         assert_eq!(
-            rate(cluster(3, 3, GIB)),
-            ok("All 3 nodes are up; the cluster cannot tolerate a node or disk failure.")
+            severity_and_summary(cluster(3, 3, GIB)),
+            ok_verdict("All 3 nodes are up; the cluster cannot tolerate a node or disk failure.")
         );
         assert_eq!(
-            rate(cluster(4, 16, GIB)),
-            ok("All 4 nodes are up; the cluster can tolerate losing any 1 node or any 4 disks.")
+            severity_and_summary(cluster(4, 16, GIB)),
+            ok_verdict(
+                "All 4 nodes are up; the cluster can tolerate losing any 1 node or any 4 disks."
+            )
         );
-        let mut single_host = cluster(1, 4, GIB);
-        first_disk(&mut single_host).healthy = false;
-        assert_eq!(rate(single_host).0, State::Critical);
+        let mut single_host_status = cluster(1, 4, GIB);
+        first_disk(&mut single_host_status).healthy = false;
+        assert_eq!(severity_and_summary(single_host_status).0, State::Critical);
     }
 
     #[test]
@@ -659,7 +669,7 @@ mod tests {
         map.disks.get_mut(&DiskId(1)).unwrap().state = DiskState::Poisoned;
         map.groups = plan(map, 4);
         assert_eq!(
-            rate(status.clone()).0,
+            severity_and_summary(status.clone()).0,
             State::Warning,
             "a poisoned disk counts even if its node reports it as healthy"
         );
@@ -811,7 +821,7 @@ mod tests {
             bytes_per_second: 2000,
         };
         status.repair.insert(NodeId(2), progress);
-        let (_, summary) = rate(status);
+        let (_, summary) = severity_and_summary(status);
         assert!(
             summary.ends_with(
                 "the cluster can tolerate losing any 3 more; repair will finish in about 5 min."
@@ -829,6 +839,9 @@ mod tests {
             verdict.findings,
             ["All 14 nodes are up; the cluster can tolerate losing any 4."]
         );
-        assert_eq!(rate(cluster(14, 14, 85 * GIB)).0, State::Warning);
+        assert_eq!(
+            severity_and_summary(cluster(14, 14, 85 * GIB)).0,
+            State::Warning
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Checks that there are no import cycles between sibling modules.
 //!
-//! A module includes all its descendants. Imports between a module and its own children are
-//! ignored, as are imports in unit tests. The check is textual: it follows paths that start with
-//! `crate`, `self`, `super` or a child's name, and it follows re-exports (`pub use`).
+//! An import by a module's descendant counts as an import by that module. Imports between a module
+//! and its own children are ignored, as are imports in unit tests. The check is textual: it follows
+//! paths that start with `crate`, `self`, `super` or a child's name, and it follows re-exports
+//! (`pub use`).
 
 use crate::source::{files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ type ModulePath = Vec<String>;
 /// The modules of one crate, with the paths that each module imports and re-exports.
 #[derive(Default)]
 struct CrateModules {
-    uses: BTreeMap<ModulePath, BTreeSet<Vec<String>>>,
+    imported_paths: BTreeMap<ModulePath, BTreeSet<Vec<String>>>,
     reexports_by_module: BTreeMap<ModulePath, BTreeMap<String, Vec<String>>>,
 }
 
@@ -35,8 +36,8 @@ impl CrateModules {
         }
         let (code, _) = split_code_and_comments(text);
         let code = without_unit_tests(&code);
-        let (uses, exports) = (
-            self.uses.entry(module.clone()).or_default(),
+        let (imported_paths, reexports) = (
+            self.imported_paths.entry(module.clone()).or_default(),
             self.reexports_by_module.entry(module).or_default(),
         );
         let mut code_without_uses = String::new();
@@ -55,16 +56,16 @@ impl CrateModules {
                 .join(" ");
             for (path, name) in flatten_use_tree(&use_tree) {
                 if is_public {
-                    exports.insert(name, path.clone());
+                    reexports.insert(name, path.clone());
                 }
-                uses.insert(path);
+                imported_paths.insert(path);
             }
         }
-        uses.extend(inline_paths(&code_without_uses));
+        imported_paths.extend(inline_paths(&code_without_uses));
     }
 
     fn is_module(&self, path: &[String]) -> bool {
-        self.uses.contains_key(path)
+        self.imported_paths.contains_key(path)
     }
 
     /// Resolves `path`, as written in `module`, to the module that defines the item. Returns `None`
@@ -108,12 +109,12 @@ impl CrateModules {
 
     /// Returns the imports that form cycles between sibling modules.
     fn find_cycle_imports(&self) -> Vec<String> {
-        // One graph per parent module. Each graph maps a child to the siblings that it uses, with
-        // an example import for each.
+        // One graph per parent module. Each graph maps a child module to the siblings that it uses,
+        // and stores one example import per edge.
         let mut graphs: BTreeMap<ModulePath, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
-        for (importing_module, uses) in &self.uses {
-            for resolved_module in uses
+        for (importing_module, imported_paths) in &self.imported_paths {
+            for resolved_module in imported_paths
                 .iter()
                 .filter_map(|path| self.resolve(importing_module, path, 0))
             {
@@ -145,10 +146,10 @@ impl CrateModules {
         let mut cycle_edges = Vec::new();
         for graph in graphs.values() {
             for (importer, imports) in graph {
-                let back_edges = imports
+                let edges_in_cycles = imports
                     .iter()
                     .filter(|(name, _)| is_reachable(graph, name, importer));
-                cycle_edges.extend(back_edges.map(|(_, description)| description.clone()));
+                cycle_edges.extend(edges_in_cycles.map(|(_, description)| description.clone()));
             }
         }
         cycle_edges
@@ -161,13 +162,13 @@ fn is_reachable(
     start_module: &str,
     end_module: &str,
 ) -> bool {
-    let (mut visited_modules, mut pending) = (BTreeSet::new(), vec![start_module]);
-    while let Some(module) = pending.pop() {
+    let (mut visited_modules, mut pending_modules) = (BTreeSet::new(), vec![start_module]);
+    while let Some(module) = pending_modules.pop() {
         if module == end_module {
             return true;
         }
         if visited_modules.insert(module) {
-            pending.extend(
+            pending_modules.extend(
                 graph
                     .get(module)
                     .into_iter()
@@ -206,7 +207,7 @@ fn find_use(statement: &str) -> Option<usize> {
 /// Flattens a `use` tree into paths, each with the name that it binds.
 fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
     let tree = tree.trim();
-    let Some((prefix, inner)) = tree.split_once('{') else {
+    let Some((prefix, braced_items)) = tree.split_once('{') else {
         let (path, name) = tree
             .split_once(" as ")
             .unwrap_or((tree, tree.rsplit("::").next().unwrap_or(tree)));
@@ -216,9 +217,11 @@ fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
             .collect();
         return vec![(path, name.trim().to_owned())];
     };
-    let inner = inner.rsplit_once('}').map_or(inner, |(inner, _)| inner);
+    let braced_items = braced_items
+        .rsplit_once('}')
+        .map_or(braced_items, |(braced_items, _)| braced_items);
     let (mut depth, mut subtrees) = (0, vec![String::new()]);
-    for ch in inner.chars() {
+    for ch in braced_items.chars() {
         match ch {
             '{' => depth += 1,
             '}' => depth -= 1,

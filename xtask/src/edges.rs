@@ -96,7 +96,7 @@ struct Package {
 #[derive(Deserialize)]
 struct Dependency {
     name: String,
-    /// `None` for a normal dependency.
+    /// `dev` or `build`, or `None` for a normal dependency.
     kind: Option<String>,
 }
 
@@ -125,7 +125,7 @@ fn find_violations(edges: &[Edge]) -> Vec<String> {
             .find(|(name, _)| name == to)
             .map(|(_, allowed)| *allowed);
         match (allowed_dependencies, allowed_dependents) {
-            (None, _) => messages.push(format!("{from} is not in the table of crates")),
+            (None, _) => messages.push(format!("{from} is missing from ALLOWED_DEPENDENCIES")),
             (Some(allowed_names), _)
                 if is_workspace_crate(to) && !allowed_names.split(' ').any(|name| name == to) =>
             {
@@ -224,7 +224,11 @@ fn forbidden_dependency_is_detected() {
         ("python", "gateway", "python must not depend on gateway"),
         ("cli", "pyo3", "cli must not use pyo3: only python may"),
         ("node", "s3s", "node must not use s3s: only s3, admin may"),
-        ("attic", "types", "attic is not in the table of crates"),
+        (
+            "attic",
+            "types",
+            "attic is missing from ALLOWED_DEPENDENCIES",
+        ),
     ] {
         assert_eq!(
             find_violations(&[edge("node", "erasure"), edge(from, to)]),

@@ -1,9 +1,9 @@
-//! Checks of the repository itself. Run them with `cargo test -p xtask`; they build no product
+//! Checks of the repository itself. Run them with `cargo test -p xtask`, which builds no product
 //! crate.
 //!
 //! Start at the module of the check that failed:
 //!
-//! - `edges`: which crate may depend on which. A new crate needs a row in its table.
+//! - `edges`: which crate may depend on which. A new crate needs a row in `ALLOWED_DEPENDENCIES`.
 //! - `circles`: no import cycles among the modules of a crate.
 //! - `tidy`: module comments, where `unsafe` is allowed, paths named in documents, fuzz targets.
 #![cfg(test)]

@@ -12,7 +12,7 @@ pub fn root() -> PathBuf {
 }
 
 /// Returns the root-relative path and the text of every workspace file with this extension.
-pub fn files(extension_name: &str) -> Vec<(String, String)> {
+pub fn files(wanted_extension: &str) -> Vec<(String, String)> {
     let mut matching_files = Vec::new();
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
@@ -36,7 +36,7 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
                 dirs.push(entry_path);
             } else if entry_path
                 .extension()
-                .is_some_and(|extension| extension == extension_name)
+                .is_some_and(|extension| extension == wanted_extension)
             {
                 let path = entry_path
                     .strip_prefix(root())
@@ -71,13 +71,13 @@ pub fn split_code_and_comments(text: &str) -> (String, String) {
             rest = &rest[ch.len_utf8()..];
             continue;
         };
-        let (chunk, tail) = rest.split_at(length);
+        let (comment_or_literal, tail) = rest.split_at(length);
         if is_comment {
-            comments.push_str(chunk);
+            comments.push_str(comment_or_literal);
         } else {
             code.push_str("\"\"");
         }
-        code.extend(chunk.matches('\n').map(|_| '\n'));
+        code.extend(comment_or_literal.matches('\n').map(|_| '\n'));
         comments.push('\n');
         rest = tail;
     }

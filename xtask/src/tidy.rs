@@ -27,7 +27,7 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
         "kernel emulation: system calls, their pointer arguments, registers",
     ),
 ];
-/// Markers of deferred work, which belongs in the issue tracker instead.
+/// Words that mark deferred work in a comment. Such work belongs in the issue tracker instead.
 const TODO_MARKERS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 
 fn has_word(text: &str, word: &str) -> bool {
@@ -36,7 +36,7 @@ fn has_word(text: &str, word: &str) -> bool {
 }
 
 /// Returns a message for each rule that the file violates.
-fn problems(path: &str, text: &str) -> Vec<String> {
+fn lint_violations(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split_code_and_comments(text);
     let mut messages = Vec::new();
     let is_unsafe_allowed = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
@@ -85,7 +85,7 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
     let links = links
         .filter(|link| !link.is_empty() && !link.contains(':'))
         .map(|link| dir.join(link));
-    let is_path = |span: &&str| {
+    let is_workspace_path = |span: &&str| {
         span.chars()
             .all(|ch| ch.is_ascii_alphanumeric() || "/_-.".contains(ch))
             && span.starts_with(|ch: char| ch.is_ascii_lowercase())
@@ -97,7 +97,7 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
         .split('`')
         .skip(1)
         .step_by(2)
-        .filter(is_path)
+        .filter(is_workspace_path)
         .map(|path| root().join(path));
     links.chain(quoted_paths).collect()
 }
@@ -133,18 +133,18 @@ fn paths_in_documents_exist() {
 
 /// Returns the names of a directory's entries, without extensions.
 fn file_stems(dir: &str) -> BTreeSet<String> {
-    let entries = fs::read_dir(root().join(dir)).expect("a readable directory");
-    let stem_of = |path: PathBuf| {
+    let entries = fs::read_dir(root().join(dir)).expect("failed to list a workspace directory");
+    let file_stem_of = |path: PathBuf| {
         path.file_stem()
             .map(|stem| stem.to_string_lossy().into_owned())
     };
     entries
-        .filter_map(|entry| stem_of(entry.expect("failed to read a directory entry").path()))
+        .filter_map(|entry| file_stem_of(entry.expect("failed to read a directory entry").path()))
         .collect()
 }
 
-/// Without a corpus, `cargo test` does not replay a fuzz target. Without a fuzz target, a corpus is
-/// never fuzzed.
+/// Each fuzz target needs a program, a corpus and a replay test. `cargo test` cannot replay a
+/// target that has no corpus, and a corpus without a program is never fuzzed.
 #[test]
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
     let manifest =
@@ -181,7 +181,7 @@ fn every_file_follows_the_lint_rules() {
     );
     let messages: Vec<String> = files
         .iter()
-        .flat_map(|(path, text)| problems(path, text))
+        .flat_map(|(path, text)| lint_violations(path, text))
         .collect();
     assert!(messages.is_empty(), "\n  {}", messages.join("\n  "));
 }
@@ -189,7 +189,7 @@ fn every_file_follows_the_lint_rules() {
 #[test]
 fn lint_rules_have_no_false_positives_or_negatives() {
     let violation_count =
-        |path: &str, body: &str| problems(path, &format!("//! Head.\n{body}")).len();
+        |path: &str, body: &str| lint_violations(path, &format!("//! Head.\n{body}")).len();
     assert_eq!(
         violation_count("node/src/log.rs", "fn f() { unsafe { g() } }"),
         1
@@ -233,5 +233,8 @@ fn lint_rules_have_no_false_positives_or_negatives() {
     );
     assert_eq!(violation_count("node/src/log.rs", "fn f() { todo!() }"), 1);
     assert_eq!(violation_count("node/src/log.rs", "// FIXME: later"), 1);
-    assert_eq!(self::problems("node/src/log.rs", "use std::fs;\n").len(), 1);
+    assert_eq!(
+        self::lint_violations("node/src/log.rs", "use std::fs;\n").len(),
+        1
+    );
 }

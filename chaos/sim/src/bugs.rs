@@ -13,13 +13,13 @@ use std::time::Instant;
 use tempfile::NamedTempFile;
 use tenfour_types::bugs::{Bug, COMPILED_IN};
 
-/// A bug, the simulator options that trigger it, and the violations that count as detecting it:
-/// invariant ids or [`CORRUPTION_LOG`].
+/// A bug, the simulator options that trigger it, and the violations that count as detecting it.
+/// Each violation is an invariant id or [`CORRUPTION_LOG`].
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
 /// Part of the message that a gateway logs when data was corrupted after it was read from disk.
-/// Digests keep such corruption from reaching clients, so only the log reveals it. Simulated memory
-/// and links never corrupt data, so in a simulation this message indicates a bug.
+/// Digests keep such corruption from reaching clients, so only the log reveals the corruption.
+/// Simulated memory and links never corrupt data, so in a simulation this message indicates a bug.
 const CORRUPTION_LOG: &str = "shards arrived damaged but are intact";
 
 const SCENARIOS: [BugScenario; 21] = [
@@ -85,7 +85,7 @@ const SCENARIOS: [BugScenario; 21] = [
          kill@4:400+900,kill@5:400+900,kill@6:400+900,kill@7:400+900,slow@4:1300+3500,slow@5:1300+3500,slow@6:1300+3500,slow@7:1300+3500,pause@8:1350+1500,pause@9:1350+1500",
         &["I5"],
     ),
-    // Small objects share stripes, and some are replaced.
+    // Small objects share stripes, and some of the objects are overwritten.
     (
         Bug::LiveBytesSubtractedTwice,
         "--plain --load-s 1 --bytes-max 10KiB --clients 8 --faults none",
@@ -134,26 +134,29 @@ const SCENARIOS: [BugScenario; 21] = [
         "--plain --load-s 1 --bytes-max 100KiB --nodes 3 --faults kill@4:400+500",
         &["I3"],
     ),
-    // Several versions of one size are loaded, and all are read afterwards.
+    // Several object versions of the same size are loaded into gateway memory for one-sided reads,
+    // and all are read afterwards.
     (
         Bug::LoadedCopyReused,
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
         &["I3"],
     ),
-    // A bucket policy stops allowing reads of objects that are open.
+    // A bucket policy stops allowing reads of objects for which clients hold open handles.
     (
         Bug::HandleOutlivesRight,
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
     ),
-    // Most stored bytes belong to the objects that are read directly.
+    // Most stored bytes belong to objects that are read directly from the nodes, so the bit flips
+    // are likely to hit those objects.
     (
         Bug::DirectReadUnverified,
         "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
          flip-bits@4:50+10,flip-bits@5:60+10,flip-bits@6:70+10,flip-bits@7:80+10",
         &["I3"],
     ),
-    // Nodes are paused with orders in their sockets, and execute them after the read has returned.
+    // Nodes are paused while direct read orders wait in their sockets. The nodes then write to the
+    // client's memory after the read has returned.
     (
         Bug::DirectGrantNotRevoked,
         "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
@@ -198,9 +201,9 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
         let mut are_all_found = true;
         while let Some(scenario) = next_scenario() {
             let started_at = Instant::now();
-            let report_line = find_failing_seed(scenario, arguments.seeds)?;
-            are_all_found &= report_line.is_some();
-            let text = report_line.unwrap_or_else(|| {
+            let detection_line = find_failing_seed(scenario, arguments.seeds)?;
+            are_all_found &= detection_line.is_some();
+            let text = detection_line.unwrap_or_else(|| {
                 format!(
                     "NOT FOUND with {} seeds; options: {}",
                     arguments.seeds, scenario.1
@@ -261,7 +264,7 @@ fn find_failing_seed(
                 outcome_without_bug.text
             );
         }
-        let is_expected = |line: &&str| {
+        let is_expected_violation = |line: &&str| {
             expected_violations
                 .iter()
                 .any(|invariant| line.starts_with(invariant))
@@ -270,7 +273,7 @@ fn find_failing_seed(
             .text
             .lines()
             .map(str::trim_start)
-            .find(is_expected)
+            .find(is_expected_violation)
         {
             return Ok(Some(format!("seed {seed}: {violation}")));
         }

@@ -1,6 +1,6 @@
 //! A cluster of the real servers on simulated machines. Each server starts from its configuration
-//! file, like `tenfour meta`, `node` and `gateway`, and is restarted when it exits, as under a
-//! supervisor.
+//! file, as `tenfour meta`, `node` and `gateway` do. A server that exits is restarted, as it would
+//! be under a supervisor.
 
 use crate::kernel::{self, Machine};
 use anyhow::{Result, bail};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
 const PORT: u16 = 9000;
-/// The port on which gateways, and with direct reads also nodes, serve native clients.
+/// The port on which gateways serve native clients. With direct reads, nodes listen on it too.
 const RDMA_PORT: u16 = 9100;
 /// File with the `[cluster]` section that all configurations share.
 const CLUSTER_SECTION_FILE: &str = "/common/cluster.toml";
@@ -54,7 +54,7 @@ pub struct Cluster {
     size: ClusterSize,
     direct_reads: bool,
     /// The `[cluster]` section of every configuration file.
-    section: String,
+    cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
     stopped_machines: RefCell<BTreeSet<Machine>>,
 }
@@ -77,18 +77,18 @@ impl Cluster {
         let replica_addresses: Vec<String> = (1..=size.meta_replica_count)
             .map(|machine| format!("\"{}\"", address(machine, PORT)))
             .collect();
-        let section = format!(
+        let cluster_section = format!(
             "[cluster]\nid = \"{}\"\nkey_file = \"/common/cluster.key\"\nmetadata = \
              [{}]\ntimeout_scale = {:?}\n",
             "51".repeat(16),
             replica_addresses.join(", "),
             f64::from(time_scale)
         );
-        write_private_text(Path::new(CLUSTER_SECTION_FILE), &section)?;
+        write_private_text(Path::new(CLUSTER_SECTION_FILE), &cluster_section)?;
         let cluster = Self {
             size,
             direct_reads,
-            section,
+            cluster_section,
             stopped_machines: RefCell::default(),
         };
         for machine in cluster.machines() {
@@ -238,8 +238,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Restarts servers that exit by themselves, and records each exit in `exit_log`. Never
-    /// returns.
+    /// Restarts servers that exit without having been killed, and records each exit in `exit_log`.
+    /// Never returns.
     pub async fn supervise(&self, exit_log: &RefCell<Vec<(Machine, i32)>>) {
         loop {
             for (machine, status) in kernel::take_exited_processes() {
@@ -317,7 +317,7 @@ impl Cluster {
             ),
         };
         let client_endpoint = format!("[\"tcp:{}\"]", address(machine, RDMA_PORT));
-        let client_options = match self.role(machine) {
+        let direct_read_options = match self.role(machine) {
             Role::Node if self.direct_reads => {
                 format!("client_listen = {client_endpoint}\nclient_memory = \"16MiB\"\n")
             }
@@ -325,7 +325,10 @@ impl Cluster {
         };
         write_private_text(
             &self.config_file(machine),
-            &format!("{client_options}{role_section}{}", self.section),
+            &format!(
+                "{direct_read_options}{role_section}{}",
+                self.cluster_section
+            ),
         )
     }
 }

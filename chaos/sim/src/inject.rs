@@ -55,7 +55,8 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             cluster.boot(machine);
         }
         Kind::PowerCut | Kind::Blackout => {
-            let is_affected = |other: &Machine| *other == machine || fault.kind == Kind::Blackout;
+            let is_affected =
+                |other_machine: &Machine| *other_machine == machine || fault.kind == Kind::Blackout;
             let affected_machines: Vec<Machine> = cluster.machines().filter(is_affected).collect();
             for machine in &affected_machines {
                 cluster.mark_stopped(*machine);
@@ -182,8 +183,8 @@ async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     }
 }
 
-/// Splits a metadata group and waits for the split to complete. This wait can last until all other
-/// faults have ended.
+/// Splits a metadata group and waits for the split to complete. The split may not complete until
+/// all other faults have ended.
 async fn split_group(metadata: &Metadata, random_value: u64) {
     let groups = metadata.index_groups();
     let Some(group) = groups
@@ -193,13 +194,13 @@ async fn split_group(metadata: &Metadata, random_value: u64) {
         return;
     };
     run_admin_command(metadata, ClusterCommand::SplitGroup { group }).await;
-    let is_complete = |response| {
+    let is_split_complete = |response| {
         matches!(
             response,
             Ok(ClusterResponse::Splits(Splits { current: None, .. }))
         )
     };
-    while !is_complete(metadata.cluster_query(ClusterQuery::Splits).await) {
+    while !is_split_complete(metadata.cluster_query(ClusterQuery::Splits).await) {
         sleep(Duration::from_millis(100)).await;
     }
 }
@@ -207,7 +208,9 @@ async fn split_group(metadata: &Metadata, random_value: u64) {
 /// Partitions a machine from all others, or reconnects it. `direction_selector % 3` is 0 for both
 /// directions, 1 for inbound only and 2 for outbound only.
 fn set_reachable(cluster: &Cluster, machine: Machine, direction_selector: u64, is_reachable: bool) {
-    for other_machine in (0..=*cluster.machines().end()).filter(|other| *other != machine) {
+    for other_machine in
+        (0..=*cluster.machines().end()).filter(|other_machine| *other_machine != machine)
+    {
         if direction_selector % 3 != 1 {
             faults::set_link_cut(machine, other_machine, !is_reachable);
         }

@@ -1,7 +1,7 @@
 //! `tenfour-sim`: simulates a whole cluster in one process, from one seed.
 //!
-//! The parent process starts a fresh child for each seed and reports the results, so that no state
-//! of an earlier run, not even its memory layout, can affect the next run.
+//! The parent process starts a fresh child process for each seed, and reports the results. An
+//! earlier run therefore cannot affect the next one, not even through its memory layout.
 //!
 //! Start reading at the module `run`, which runs one seed. `cluster` starts the servers, `plan`
 //! generates the fault schedule, and `inject` applies the schedule. `world` spawns the child
@@ -66,7 +66,8 @@ struct Arguments {
     /// Use only the unversioned bucket.
     #[arg(long)]
     plain: bool,
-    /// Open the nodes' client ports, and add a native client whose reads the nodes deliver.
+    /// Enable direct reads, and add a native client that receives object data directly from the
+    /// nodes.
     #[arg(long)]
     direct_reads: bool,
     /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`,

@@ -3,7 +3,8 @@
 //!
 //! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
 //! replicas, and all gateways but one. All faults end together with the client load; after that,
-//! all data must be served again. In a [small](is_small) cluster they affect one node at a time.
+//! all data must be served again. In a [small](is_small) cluster, faults affect only one node at a
+//! time.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
@@ -17,8 +18,8 @@ use tenfour_chaos::schedule::is_small;
 
 /// Up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of nodes that lose data in one run. It is less than the number of parity shards
-/// (4), because a node may receive two shards of a stripe while other nodes are down.
+/// Maximum number of nodes that lose data in one run. The limit is below the number of parity
+/// shards (4), because a node may receive two shards of a stripe while other nodes are down.
 const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
@@ -68,8 +69,8 @@ pub enum Kind {
     /// Split a metadata group. Injected only if named in `--faults`, so that existing seeds keep
     /// producing the same default faults.
     Split,
-    /// Move a metadata group to a spare replica, which is added as the last machine. Like the kinds
-    /// below, injected only if named in `--faults`.
+    /// Move a metadata group to a spare replica, which is added as the last machine. This kind and
+    /// the kinds below are injected only if named in `--faults`.
     Move,
     /// Restart a metadata replica from a volume snapshot that is as old as the fault's duration.
     Rollback,
@@ -170,14 +171,17 @@ impl FromStr for FaultSpec {
 
     fn from_str(fault_list: &str) -> Result<Self, String> {
         let mut spec = Self::default();
-        for item in fault_list.split(',').filter(|item| *item != "none") {
-            match item.split_once('@') {
-                None => spec.kinds.push(parse_kind(item)?),
+        for fault_text in fault_list
+            .split(',')
+            .filter(|fault_text| *fault_text != "none")
+        {
+            match fault_text.split_once('@') {
+                None => spec.kinds.push(parse_kind(fault_text)?),
                 Some((kind, schedule)) => {
                     let fault = parse_fault(parse_kind(kind)?, schedule);
                     spec.fixed_faults.push(fault.ok_or_else(|| {
                         format!(
-                            "invalid fault {item:?}: expected KIND@MACHINE:START+DURATION with times in \
+                            "invalid fault {fault_text:?}: expected KIND@MACHINE:START+DURATION with times in \
                              milliseconds, such as kill@18:500+200"
                         )
                     })?);
@@ -297,17 +301,17 @@ fn is_within_budget(
     machines_in_role: usize,
     cluster: &Cluster,
 ) -> bool {
-    // Moving a metadata group does not reduce availability, and is meant to overlap with faults
-    // that do.
+    // Moving a metadata group does not reduce availability, so it is always allowed. Moves are
+    // meant to overlap with other faults.
     if candidate.kind == Kind::Move {
         return true;
     }
-    let overlaps = |fault: &&Fault| {
+    let overlaps_candidate = |fault: &&Fault| {
         fault.kind != Kind::Move
             && fault.start_offset + fault.duration + fault.kind.recovery_time()
                 > candidate.start_offset
     };
-    let mut overlapping_faults = faults.iter().filter(overlaps);
+    let mut overlapping_faults = faults.iter().filter(overlaps_candidate);
     let affected_machines: Vec<Machine> = overlapping_faults
         .clone()
         .filter(|fault| cluster.role(fault.machine) == role)
@@ -326,24 +330,26 @@ fn is_within_budget(
         return false;
     }
     let is_small = is_small(cluster.machines_of(Role::Node).count());
-    // Any earlier fault may have left more shards of a stripe on one node than the stripe can lose.
+    // In a small cluster, allow no data loss after an earlier fault that may have displaced shards.
+    // One node may then hold more shards of a stripe than the stripe can lose.
     let may_displace_shards =
         |fault: &Fault| cluster.role(fault.machine) != Role::Meta || fault.kind == Kind::Blackout;
     if is_small && candidate.kind.loses_data() && faults.iter().any(may_displace_shards) {
         return false;
     }
-    // Nor may shards be displaced to a node while it loses writes.
+    // For the same reason, allow no fault that displaces shards while a node is losing data.
     let is_losing_data = faults
         .iter()
-        .any(|fault| fault.kind.loses_data() && overlaps(&fault));
+        .any(|fault| fault.kind.loses_data() && overlaps_candidate(&fault));
     if is_small && is_losing_data && may_displace_shards(candidate) {
         return false;
     }
     let max_faulty_machines = match role {
         Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,
-        // For a single replica or gateway, these limits are 0. They are raised to 1 below, so that
-        // machine may fail too; the cluster is then unavailable until it recovers.
+        // With a single replica or gateway, these limits are 0. They are raised to 1 below, which
+        // lets the only replica or gateway fail too. The cluster is then unavailable until that
+        // machine recovers.
         Role::Meta => (cluster.voter_count() - 1) / 2,
         Role::Gateway => machines_in_role - 1,
     };

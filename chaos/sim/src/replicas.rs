@@ -67,7 +67,7 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
     destination.sync_all()
 }
 
-/// Makes the Raft cores of a replica panic. The replica is expected to exit, and its supervisor to
+/// Makes the Raft cores of a replica panic. The replica should then exit, and its supervisor should
 /// restart it.
 pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()> {
     File::create(data_directory(cluster, machine).join(RAFT_PANIC_FILE))?;
@@ -82,20 +82,20 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
     let group = *groups
         .get(random_value as usize % groups.len().max(1))
         .context("there is no metadata group to move")?;
-    let mut is_requested = false;
+    let mut was_move_requested = false;
     while Instant::now() < deadline {
         if let Ok(Some(locations)) = metadata.locations().await {
-            if is_requested && locations.current_move.is_none() {
+            if was_move_requested && locations.current_move.is_none() {
                 return Ok(());
             }
-            if !is_requested && let Some(location) = locations.groups.get(&group) {
+            if !was_move_requested && let Some(location) = locations.groups.get(&group) {
                 let replica_ids = cluster
                     .machines_of(Role::Meta)
                     .map(|machine| cluster.id_in_role(machine) as u64);
-                let (voters, non_voters): (Vec<u64>, Vec<u64>) =
+                let (voters, other_replicas): (Vec<u64>, Vec<u64>) =
                     replica_ids.partition(|id| location.replicas.contains(id));
                 let source_replica = voters[(random_value >> 8) as usize % voters.len()];
-                let destination_replica = *non_voters
+                let destination_replica = *other_replicas
                     .first()
                     .context("the group is already on every replica")?;
                 let outcome = metadata
@@ -111,7 +111,7 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
                 if matches!(outcome, Ok(Err(_))) {
                     return Ok(());
                 }
-                is_requested = true;
+                was_move_requested = true;
             }
         }
         sleep(POLL_INTERVAL).await;

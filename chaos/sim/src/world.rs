@@ -19,11 +19,11 @@ use tenfour_types::bugs::ENV_VAR;
 /// Prefix of the output line with the hash of the simulation's steps, which is used to check
 /// determinism.
 const DIGEST_PREFIX: &str = "digest ";
-/// CPU time limit of a run: a fixed allowance, plus a factor that is multiplied by the load
-/// duration. A run that exceeds the limit is considered stuck.
+/// The CPU time limit of a run is the first value, plus the second value times the load duration. A
+/// run that exceeds the limit is considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of history records printed per key.
-const MAX_PRINTED_RECORDS: usize = 40;
+const PRINTED_RECORDS_MAX: usize = 40;
 
 /// The parent's handle to the process that runs a seed.
 pub struct SeedProcess {
@@ -47,8 +47,8 @@ impl SeedProcess {
     /// to that file.
     pub fn start(arguments: &Arguments, seed: u64, trace_path: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        // Keep the arguments' length the same for every seed, and clear the environment, because
-        // stack and heap addresses depend on the size of both.
+        // Pad the seed to a fixed length, and clear the environment. Stack and heap addresses
+        // depend on the size of the arguments and of the environment.
         command
             .env_clear()
             .args(["--world", "--seed", &format!("{seed:020}")]);
@@ -150,8 +150,9 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     );
     tenfour_daemon::log::init("info")?;
     // Seed AWS-LC before the simulation starts. Otherwise it would seed itself on first use, under
-    // a process-wide lock that a killed machine would never release. Its random output differs
-    // between runs, but is used only for fixed-length TLS key shares, so runs stay deterministic.
+    // a process-wide lock that a killed machine would never release. AWS-LC's random output differs
+    // between runs. Runs stay deterministic because that output is used only for fixed-length TLS
+    // key shares.
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
@@ -204,14 +205,14 @@ fn format_summary(
         records_by_key.entry(&record.key).or_default().push(record);
     }
     for (key, records) in records_by_key {
-        let mentions_key = |text: &str| {
+        let is_about_key = |text: &str| {
             text.strip_prefix(key)
                 .is_some_and(|rest| rest.starts_with(':'))
         };
         let Some(violation) = result
             .violations
             .iter()
-            .find(|violation| mentions_key(&violation.text))
+            .find(|violation| is_about_key(&violation.text))
         else {
             continue;
         };
@@ -221,7 +222,7 @@ fn format_summary(
             .filter(|record| record.start_us <= violation.at)
             .collect();
         earlier_records.sort_by_key(|record| record.start_us);
-        for record in &earlier_records[earlier_records.len().saturating_sub(MAX_PRINTED_RECORDS)..]
+        for record in &earlier_records[earlier_records.len().saturating_sub(PRINTED_RECORDS_MAX)..]
         {
             let (start_us, end_us, client, endpoint) = (
                 record.start_us,

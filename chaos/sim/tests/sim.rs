@@ -19,7 +19,7 @@ fn same_seed_gives_identical_trace() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let trace_paths = ["one", "other"].map(|name| dir.path().join(name));
     for path in &trace_paths {
-        let (passed, text) = run_sim(&[
+        let (succeeded, text) = run_sim(&[
             "--seed",
             "7",
             "--load-s",
@@ -27,7 +27,7 @@ fn same_seed_gives_identical_trace() {
             "--trace",
             path.to_str().expect("the path should be UTF-8"),
         ]);
-        assert!(passed, "{text}");
+        assert!(succeeded, "{text}");
     }
     let [first_trace, second_trace] =
         trace_paths.map(|path| std::fs::read(path).expect("failed to read the trace"));
@@ -46,17 +46,17 @@ fn same_seed_gives_identical_trace() {
 /// durable on 14 nodes and on a majority of the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
-    let (passed, text) = run_sim(&[
+    let (succeeded, text) = run_sim(&[
         "--seed", "1", "--seeds", "4", "--load-s", "1", "--faults", "blackout",
     ]);
-    assert!(passed, "{text}");
+    assert!(succeeded, "{text}");
 }
 
 #[test]
 fn invalid_options_are_reported() {
-    let (passed, text) = run_sim(&["--faults", "rain"]);
+    let (succeeded, text) = run_sim(&["--faults", "rain"]);
     assert!(
-        !passed && text.contains("rain") && text.contains("power-cut"),
+        !succeeded && text.contains("rain") && text.contains("power-cut"),
         "{text}"
     );
 }

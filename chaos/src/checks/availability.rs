@@ -1,7 +1,7 @@
 //! Checks availability (invariant I7). The fault budget is the set of concurrent faults that the
-//! store must tolerate. While the faults stay within it, requests through a healthy gateway must
-//! succeed. After all faults have ended, all data must be readable, and every endpoint must accept
-//! a write.
+//! store must tolerate. While the faults stay within the budget, requests through a healthy gateway
+//! must succeed. After all faults have ended, all data must be readable, and every endpoint must
+//! accept a write.
 //!
 //! A failed request is not a violation if its gateway had a fault and has not had time to recover,
 //! or if the faults exceeded the budget at the time.
@@ -20,15 +20,16 @@ use tokio::time::{Instant, sleep};
 
 /// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum time for which each request of the final read and write passes is retried, even after
-/// the deadline of the whole pass has expired.
+/// Each request of the final read and write passes is retried for at least this long, even if the
+/// deadline of the whole pass has expired.
 const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after a fault during which the affected process may still fail requests. It allows for the
-/// supervisor's backoff: if a process exits twice, its restart is delayed by several seconds.
+/// Time after a fault during which the affected process may still fail requests. This time allows
+/// for the supervisor's backoff: if a process exits twice, its restart is delayed by several
+/// seconds.
 const RESTART_GRACE_US: u64 = 25_000_000;
 /// Like `RESTART_GRACE_US`, for a gateway that exits once more after its restart.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
-/// Like `RESTART_GRACE_US`, for all gateways after a fault that exceeds the budget.
+/// Time after a fault that exceeds the budget, during which any gateway may still fail requests.
 const FULL_RESTART_GRACE_US: u64 = 40_000_000;
 /// Clients with this id or higher are exempt from the check: they either connect through the
 /// fault-injecting proxy or are not part of the load.
@@ -50,7 +51,7 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
     let failures: Vec<&Record> = history
         .iter()
         .filter(is_failure)
-        .filter(|record| !is_excused(record, faults))
+        .filter(|record| !is_explained_by_fault(record, faults))
         .collect();
     let first_failure = failures.iter().min_by_key(|record| record.start_us)?;
     let text = format!(
@@ -68,9 +69,9 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
     })
 }
 
-fn is_excused(record: &Record, faults: &[InjectedFault]) -> bool {
+fn is_explained_by_fault(record: &Record, faults: &[InjectedFault]) -> bool {
     is_gateway_faulted(record, faults)
-        || overlaps(
+        || overlaps_fault_or_recovery(
             record,
             faults.iter().filter(|fault| fault.kind.causes_outage()),
         )
@@ -80,14 +81,17 @@ fn is_excused(record: &Record, faults: &[InjectedFault]) -> bool {
 /// the request.
 pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
     let gateway_name = record.endpoint.split(' ').next().unwrap_or_default();
-    overlaps(
+    overlaps_fault_or_recovery(
         record,
         faults.iter().filter(|fault| fault.victim == gateway_name),
     )
 }
 
 /// Whether the request overlaps one of these faults or its recovery period.
-fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>) -> bool {
+fn overlaps_fault_or_recovery<'a>(
+    record: &Record,
+    faults: impl Iterator<Item = &'a InjectedFault>,
+) -> bool {
     faults.filter(|fault| fault.was_injected).any(|fault| {
         let grace_us = match fault.kind {
             FaultKind::StopGateway => DOUBLE_RESTART_GRACE_US,
@@ -217,7 +221,7 @@ mod tests {
             action: Action::Get,
             start_us,
             end_us: start_us + 10,
-            outcome: Outcome::Failed("no".to_owned()),
+            outcome: Outcome::Failed("injected failure".to_owned()),
         };
         let injected_fault = |kind: FaultKind, victim: &str| InjectedFault {
             kind,

@@ -1,8 +1,8 @@
-//! Checks on a running cluster that every live stripe returns to full width (all its shards) without
-//! intervention (I5), and that garbage is collected (I6).
+//! Checks two invariants on a running cluster: every live stripe regains all its shards without
+//! operator intervention (I5), and garbage is collected (I6).
 //!
-//! The metadata is checked first, because that is cheap. Once it shows full width, the nodes read
-//! and verify every shard, and repair any damage that they find.
+//! The metadata is checked first, because that is cheap. Once the metadata shows no missing or
+//! misplaced shard, the nodes read and verify every shard, and repair any damage that they find.
 
 use crate::checks::Violation;
 use crate::checks::replicas;
@@ -24,9 +24,9 @@ use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// Once a node's count of garbage collection passes has grown by this much, the node has certainly
-/// run one complete new pass. Of the three passes, one may already have been in progress, and one
-/// may have finished without being reported yet.
+/// A node's garbage collection pass count must grow by this much to prove that a complete new pass
+/// has run. The first increment may come from a pass that had finished but was not reported yet.
+/// The second may come from a pass that was already in progress.
 const GC_PASSES_PER_FULL_SCAN: u64 = 3;
 /// Time after the last fault within which every stripe must have all 14 shards again.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -55,7 +55,7 @@ impl StripeTable {
 pub struct Convergence {
     /// The final stripe table, or the error that prevented reading it.
     pub table: Result<StripeTable>,
-    /// Time until every stripe was intact or, on timeout, an error that describes the remaining
+    /// The time until every stripe was intact. On timeout, an error that describes the remaining
     /// damage.
     pub repair_result: Result<Duration>,
     /// The result of waiting for garbage collection; `Ok` if the wait was not requested.
@@ -152,16 +152,20 @@ fn describe_lagging_node(
     }
 }
 
-/// Describes replaced data that some metadata group has not released yet, if there is any.
+/// If a metadata group still retains overwritten data, returns a description of that data.
 async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>> {
     for group in metadata.index_groups() {
         let response = metadata.query(group, IndexQuery::PendingRelease).await?;
         if let IndexResponse::PendingRelease(Some(PendingRelease {
             replaced_at_index: replaced_log_index,
-            is_releasable: can_release,
+            is_releasable,
         })) = response.response
         {
-            let blocker = if can_release { "watermarks" } else { "readers" };
+            let blocker = if is_releasable {
+                "watermarks"
+            } else {
+                "readers"
+            };
             let applied_index = response.applied;
             return Ok(Some(format!(
                 "{group} has not released the data replaced at log index {replaced_log_index} (waiting for {blocker}); its applied index is \
@@ -205,23 +209,23 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
     wait_result
 }
 
-/// Waits until the stripe table can be read and the reachable nodes verify enough shards of each
-/// stripe. No cache is involved.
+/// Waits until the stripe table can be read and the reachable nodes hold enough intact shards to
+/// read each stripe. The check bypasses the gateways' caches.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let cluster_config = cluster_section_of(&cluster.dir)?;
     wait_while_pending(timeout, async || {
         // Start a new gateway in each attempt, because gateway startup also needs the metadata
         // service and may fail.
         let gateway = start_internal_gateway(&cluster_config, Fabric::Auto).await?;
-        let stats =
+        let shard_stats =
             async { verify_widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
-        let stats = stats?;
-        let is_unreadable = stats.max_missing > PARITY_SHARDS;
+        let shard_stats = shard_stats?;
+        let is_unreadable = shard_stats.max_missing > PARITY_SHARDS;
         Ok(is_unreadable.then(|| {
             format!(
                 "a stripe is unreadable: {} of its shards are missing",
-                stats.max_missing
+                shard_stats.max_missing
             )
         }))
     })
@@ -268,18 +272,18 @@ async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
             "{misplaced_count} stripes have shards that are not on their assigned disks"
         )));
     }
-    let widths = verify_widths(gateway, &rows).await?;
-    if widths.full_width_stripes == widths.stripes {
+    let shard_stats = verify_widths(gateway, &rows).await?;
+    if shard_stats.full_width_stripes == shard_stats.stripes {
         return Ok(None);
     }
 
     let (full_stripes, total_stripes, max_missing) = (
-        widths.full_width_stripes,
-        widths.stripes,
-        widths.max_missing,
+        shard_stats.full_width_stripes,
+        shard_stats.stripes,
+        shard_stats.max_missing,
     );
     Ok(Some(format!(
         "{full_stripes} of {total_stripes} stripes have all shards intact; the most degraded \
-         stripe is missing {max_missing}"
+         stripe is missing {max_missing} shards"
     )))
 }

@@ -91,7 +91,7 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
         }
         anyhow::Ok(())
     })?;
-    Ok(evaluate(copies_by_disk, table))
+    Ok(build_report(copies_by_disk, table))
 }
 
 /// Returns the disk directories of all nodes.
@@ -114,7 +114,7 @@ fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(directories)
 }
 
-fn evaluate(
+fn build_report(
     mut copies_by_disk: BTreeMap<DiskId, HashMap<ShardKey, ShardCopy>>,
     table: &StripeTable,
 ) -> DiskReport {
@@ -182,12 +182,12 @@ fn evaluate(
 impl fmt::Display for DiskReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let to_mib = |bytes: u64| bytes >> 20;
-        let (stripes, intact_count, orphans) =
+        let (total_stripe_count, intact_count, orphans) =
             (self.stripe_count, self.intact_stripes, self.orphan_count);
         let (total_mib, orphaned_mib) = (to_mib(self.total_bytes), to_mib(self.orphan_bytes));
         write!(
             formatter,
-            "on disk: {intact_count} of {stripes} stripes intact; {orphans} orphaned shards occupy \
+            "on disk: {intact_count} of {total_stripe_count} stripes intact; {orphans} orphaned shards occupy \
              {orphaned_mib} of {total_mib} MiB"
         )
     }
@@ -197,9 +197,9 @@ impl DiskReport {
     pub fn violations(&self, forbid_orphans: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
         if self.intact_stripes < self.stripe_count {
-            let (intact_count, stripes) = (self.intact_stripes, self.stripe_count);
+            let (intact_count, total_stripe_count) = (self.intact_stripes, self.stripe_count);
             let text = format!(
-                "only {intact_count} of {stripes} stripes are intact on disk; {}",
+                "only {intact_count} of {total_stripe_count} stripes are intact on disk; {}",
                 self.shard_problems.join("; ")
             );
             violations.push(Violation::new("I5", text));
@@ -218,8 +218,8 @@ enum SegmentEvent {
     Tombstoned(Vec<Tombstone>),
 }
 
-/// Returns a disk's shard copies that are not tombstoned, as a node would find them when rebuilding
-/// its index.
+/// Returns a disk's shard copies that are not tombstoned. These are the copies that a node would
+/// find when it rebuilds its index.
 fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
     let mut events = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
@@ -244,10 +244,10 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
                     sequence,
                 } in tombstones
                 {
-                    let is_match = |copy: &ShardCopy| {
+                    let is_tombstoned_copy = |copy: &ShardCopy| {
                         (copy.generation, copy.sequence) == (generation, sequence)
                     };
-                    if copies.get(&key).is_some_and(is_match) {
+                    if copies.get(&key).is_some_and(is_tombstoned_copy) {
                         copies.remove(&key);
                     }
                 }
@@ -258,8 +258,8 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
 }
 
 /// Adds a segment's entries to `events`, keyed by sequence number. Skips records with a damaged
-/// header, as a node does. A node can no longer find such a record, and its space is freed when the
-/// segment is.
+/// header, as a node does. A node can no longer find such a record, and the record's space is freed
+/// together with its segment.
 fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
     let headers = [0, BLOCK_BYTES]
         .into_iter()

@@ -1,15 +1,14 @@
-//! Checks the health model, from which `tenfour status` reports (invariant I13). The model must
-//! never overstate how many losses the cluster survives, and must never be `ok` while all writes
-//! fail.
+//! Checks the health model that `tenfour status` displays (invariant I13). The model must never
+//! overstate how many losses the cluster survives, and must never be `ok` while all writes fail.
 //!
 //! [`watch`] samples the model during the faults. Each sample includes an independent upper bound
 //! on the fault tolerance. The bound is computed from the stripe table and from the processes that
 //! `/proc` shows as dead or stopped. [`check`] compares the model with that bound. A heavily loaded
-//! machine causes no false alarms, because delays can only lower the model's figure and raise the
-//! bound.
+//! machine causes no false alarms, because delays can only lower the reported tolerance and raise
+//! the bound.
 //!
-//! After the run, [`verify_claimed_tolerance`] stops as many processes as the model claims the
-//! cluster can tolerate.
+//! After the run, [`verify_claimed_tolerance`] stops as many processes as the reported fault
+//! tolerance allows.
 
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
@@ -39,7 +38,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const OVERSTATED_SAMPLES_MIN: usize = 3;
 /// All writes must fail for at least this long to count as an outage, since gateways need a moment
 /// to reconnect after a fault.
-const MIN_OUTAGE_US: u64 = 10_000_000;
+const OUTAGE_DURATION_MIN_US: u64 = 10_000_000;
 
 /// Number of additional failures of each kind that the cluster can tolerate; `None` if too many
 /// have already occurred.
@@ -51,7 +50,7 @@ pub struct FailureTolerance {
 }
 
 impl FailureTolerance {
-    /// Too many failures of every kind have already occurred.
+    /// No tolerance is known or left, for any kind of failure.
     pub const NONE: Self = Self {
         nodes: None,
         disks: None,
@@ -60,7 +59,7 @@ impl FailureTolerance {
 
     fn from_health(health: &Health) -> Self {
         // Ignore the tolerance if the model's scan of the stripes was incomplete, because the model
-        // then warns that the figure may be too high.
+        // itself then warns that the tolerance may be too high.
         let tolerance = health.tolerance.filter(|_| health.stripes.is_complete);
         let (nodes, disks) = tolerance
             .map(|tolerance| (tolerance.nodes, tolerance.disks))
@@ -87,7 +86,7 @@ impl FailureTolerance {
         let parse_node_id = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
         let nodes_down: BTreeSet<NodeId> =
             down_processes.iter().filter_map(parse_node_id).collect();
-        let is_alive = |disk_id: &DiskId| {
+        let is_disk_available = |disk_id: &DiskId| {
             !map.is_lost(*disk_id)
                 && map
                     .node_of(*disk_id)
@@ -101,7 +100,7 @@ impl FailureTolerance {
         for row in rows {
             let copies = row
                 .shards()
-                .map(|index| map.holders(row, index).filter(is_alive).collect());
+                .map(|index| map.holders(row, index).filter(is_disk_available).collect());
             let copies_per_shard: Vec<Vec<DiskId>> = copies
                 .filter(|copies: &Vec<DiskId>| !copies.is_empty())
                 .collect();
@@ -124,8 +123,9 @@ impl FailureTolerance {
     }
 }
 
-/// Returns how many failure domains can be lost, starting with those that hold the most shards,
-/// while enough shards remain. A shard with several possible copies is assumed to survive.
+/// Returns how many failure domains (nodes or disks) can be lost while the stripe stays readable.
+/// Assumes the worst case, in which the domains with the most shards are lost first. A shard with
+/// several possible copies is assumed to survive.
 fn tolerated_losses<D: Ord>(
     copies_per_shard: &[Vec<DiskId>],
     shape: Shape,
@@ -312,7 +312,7 @@ fn find_outage(
         .filter(|put| put.end_us <= end_us)
         .collect();
     puts.sort_by_key(|put| put.end_us);
-    let has_failed = |put: &Record| {
+    let is_unexplained_failure = |put: &Record| {
         matches!(put.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
             && put.start_us >= start_us
             && !is_gateway_faulted(put, faults)
@@ -321,7 +321,7 @@ fn find_outage(
         .find_map(|failure_streak| {
             let failed_puts: Vec<&&Record> = failure_streak
                 .iter()
-                .filter(|put| has_failed(put))
+                .filter(|put| is_unexplained_failure(put))
                 .collect();
             let (first_failure, last_failure) = (failed_puts.first()?, failed_puts.last()?);
             let duration_us = last_failure.start_us.saturating_sub(first_failure.end_us);
@@ -331,7 +331,7 @@ fn find_outage(
                 duration_us / 1_000_000,
                 first_failure.outcome
             );
-            (duration_us >= MIN_OUTAGE_US).then_some(Violation {
+            (duration_us >= OUTAGE_DURATION_MIN_US).then_some(Violation {
                 invariant: "I13",
                 text,
                 at: first_failure.end_us,

@@ -15,7 +15,8 @@ pub fn wall_clock_offset_ns(clock: Clock) -> u64 {
     START_UNIX_TIME_NS.saturating_add_signed(clock.wall_offset_ns)
 }
 
-/// Overrides glibc's `clock_gettime`, which uses the vDSO and so bypasses system call interception.
+/// Overrides glibc's `clock_gettime`, because glibc's version uses the vDSO and so bypasses system
+/// call interception.
 ///
 /// # Safety
 /// Same requirements as `clock_gettime`.

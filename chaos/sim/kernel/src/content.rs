@@ -8,14 +8,15 @@ use super::random::Random;
 use std::collections::BTreeMap;
 
 pub const PAGE_BYTES: usize = 4096;
-/// Unit of atomic writes.
+/// A write of one sector is atomic in a power cut.
 const SECTOR_BYTES: usize = 512;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 type Page = Option<Box<[u8; PAGE_BYTES]>>;
 
-/// What is needed to undo a set of unflushed changes: the previous file length and page contents.
+/// The file length and page contents from before a set of unflushed changes, so that a power cut
+/// can undo the changes.
 #[derive(Default)]
 struct UndoRecord {
     len: u64,
@@ -85,7 +86,7 @@ impl FileContent {
                         Some(data) if page_index == first_page && page_offset > 0 => {
                             data[page_offset..].fill(0);
                         }
-                        slot => *slot = None,
+                        page_to_clear => *page_to_clear = None,
                     }
                 }
             }
@@ -115,8 +116,8 @@ impl FileContent {
         }
     }
 
-    /// Starts a flush, which does not cover later writes. Returns whether there are unflushed
-    /// changes.
+    /// Starts a flush. Writes made after this call are not part of the flush. Returns whether there
+    /// are unflushed changes.
     pub fn start_flush(&mut self) -> bool {
         self.flushing_record_count = self.undo_records.len();
         self.flushing_record_count > 0
@@ -149,7 +150,7 @@ impl FileContent {
         for (page_index, page) in self.pages.iter_mut().enumerate().skip(first_page) {
             match page {
                 Some(data) if page_index == first_page => data[page_offset..].fill(0),
-                slot => *slot = None,
+                page_to_clear => *page_to_clear = None,
             }
         }
     }

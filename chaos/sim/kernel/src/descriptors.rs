@@ -1,8 +1,8 @@
 //! The file descriptor table, and `epoll` readiness notification.
 //!
 //! Simulated descriptors start at [`FIRST_FD`]. Lower descriptors belong to the real kernel, and
-//! are used only for file-backed memory. As in POSIX, the lowest free descriptor is allocated,
-//! except that a killed machine's descriptors are never reused.
+//! are used only for file-backed memory. As in POSIX, the lowest free descriptor is allocated.
+//! However, a killed machine's descriptors are never reused.
 //!
 //! Invariant: the last close of a file removes the file from every epoll set.
 
@@ -19,7 +19,8 @@ pub struct OpenFile {
     /// Number of descriptors and other references to this file.
     pub ref_count: usize,
     pub is_blocking: bool,
-    /// The epoll sets that watch this file, each with the descriptor under which it is registered.
+    /// The epoll sets that watch this file, as (file id of the epoll set, descriptor under which
+    /// this file is registered).
     pub watchers: Vec<(usize, i32)>,
     pub kind: FileKind,
 }
@@ -47,7 +48,7 @@ pub enum FileKind {
 #[derive(Default)]
 pub struct EpollSet {
     interests: BTreeMap<i32, Interest>,
-    ready: VecDeque<i32>,
+    ready_fds: VecDeque<i32>,
     waiters: Vec<usize>,
 }
 
@@ -202,7 +203,7 @@ impl World {
             };
             if !interest.is_queued {
                 interest.is_queued = true;
-                epoll.ready.push_back(fd);
+                epoll.ready_fds.push_back(fd);
             }
             for waiter in std::mem::take(&mut epoll.waiters) {
                 self.threads.wake(waiter);
@@ -266,7 +267,7 @@ impl World {
         let (mut ready_events, mut fds_to_requeue) = (Vec::new(), Vec::new());
         while ready_events.len() < max_events {
             let epoll = self.epoll_set(epoll_id)?;
-            let Some(fd) = epoll.ready.pop_front() else {
+            let Some(fd) = epoll.ready_fds.pop_front() else {
                 break;
             };
             let Some(interest) = epoll.interests.get_mut(&fd) else {
@@ -290,7 +291,7 @@ impl World {
         for fd in fds_to_requeue {
             if let Some(interest) = epoll.interests.get_mut(&fd) {
                 interest.is_queued = true;
-                epoll.ready.push_back(fd);
+                epoll.ready_fds.push_back(fd);
             }
         }
         Some(ready_events)

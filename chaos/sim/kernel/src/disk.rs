@@ -1,4 +1,4 @@
-//! The simulated file system. Each machine's files are under `/NAME`.
+//! The simulated file system. Each machine keeps its files in its own top-level directory.
 //!
 //! Like a file, a directory records its changes since the last flush. A power cut reverts some of
 //! the most recent changes; the seed determines how many. A rename within one directory is atomic.
@@ -58,7 +58,8 @@ pub struct Disks {
     pub faults: BTreeMap<Machine, DiskFault>,
 }
 
-/// The result of path resolution: a directory and a name that may or may not exist in it.
+/// The result of path resolution: the parent directory, and the last path component, which may not
+/// exist.
 pub struct Entry<'a> {
     pub dir: u64,
     pub name: &'a str,
@@ -101,8 +102,8 @@ impl Disks {
         self.inodes.get_mut(&inode).ok_or(libc::ENOENT)
     }
 
-    /// Fails with an errno if the machine's injected disk fault hits this call. `needs_space` says
-    /// whether the call needs additional disk space.
+    /// Returns an errno if the machine has a disk fault that makes this call fail. `needs_space`
+    /// says whether the call needs additional disk space.
     pub fn inject_fault(
         &self,
         machine: Machine,
@@ -284,7 +285,7 @@ mod tests {
 
     #[test]
     fn flushed_names_survive_power_cut_and_rename_is_atomic() {
-        let mut outcomes_seen = [false; 2];
+        let mut was_outcome_seen = [false; 2];
         for seed in 0..32 {
             let mut disks = Disks::default();
             let file_inode =
@@ -305,8 +306,8 @@ mod tests {
                 .cloned()
                 .collect();
             assert_eq!(names.len(), 1);
-            outcomes_seen[usize::from(names == ["new"])] = true;
+            was_outcome_seen[usize::from(names == ["new"])] = true;
         }
-        assert_eq!(outcomes_seen, [true, true]);
+        assert_eq!(was_outcome_seen, [true, true]);
     }
 }

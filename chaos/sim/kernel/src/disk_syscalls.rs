@@ -117,7 +117,7 @@ pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<Sys
     })
 }
 
-/// Fails with an errno if the current machine's injected disk fault hits this call.
+/// Returns an errno if the current machine has a disk fault that makes this call fail.
 fn inject_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
     let machine = world.machine();
     world
@@ -321,7 +321,7 @@ fn flush(fd: i32) -> SyscallResult {
         ))
     });
     let (inode, latency_ns) = match inode_and_latency {
-        Ok(values) => values,
+        Ok(inode_and_latency) => inode_and_latency,
         Err(errno) => return errno_result(errno),
     };
     pause(latency_ns);
@@ -361,9 +361,9 @@ fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32
 }
 
 fn stat(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, size, links, modified_at) = attributes(world, inode)?;
+    let (mode, size, link_count, modified_at) = attributes(world, inode)?;
     let mut buf: libc::stat = user::zeroed();
-    (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode, mode, links);
+    (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode, mode, link_count);
     (buf.st_size, buf.st_blksize, buf.st_blocks) = (size as i64, 4096, size.div_ceil(512) as i64);
     buf.st_mtime = (modified_at / 1_000_000_000) as i64;
     user::write_value(out_address, buf);
@@ -371,10 +371,10 @@ fn stat(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32>
 }
 
 fn statx(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, size, links, modified_at) = attributes(world, inode)?;
+    let (mode, size, link_count, modified_at) = attributes(world, inode)?;
     let mut buf: libc::statx = user::zeroed();
     (buf.stx_mask, buf.stx_dev_minor, buf.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
-    (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, links as u32, size);
+    (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, link_count as u32, size);
     (buf.stx_blksize, buf.stx_blocks) = (4096, size.div_ceil(512));
     buf.stx_mtime.tv_sec = (modified_at / 1_000_000_000) as i64;
     user::write_value(out_address, buf);
@@ -396,7 +396,7 @@ fn statfs(world: &mut World, _: u64, out_address: usize) -> Result<usize, i32> {
 
 /// Implements `getdents64`: returns as many entries as fit in the buffer.
 fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
-    const HEADER_BYTES: usize = 19;
+    const DIRENT_HEADER_BYTES: usize = 19;
     to_syscall_result(borrow_world(|world| {
         let inode = inode_of(world, fd)?;
         let dir_entries: Vec<(String, u64)> = world
@@ -415,7 +415,7 @@ fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
         let (mut filled_bytes, mut next_index) = (0, *position);
         let mut records = Vec::new();
         for (name, inode) in dir_entries.iter().skip(next_index as usize) {
-            let record_len = (HEADER_BYTES + name.len() + 1).next_multiple_of(8);
+            let record_len = (DIRENT_HEADER_BYTES + name.len() + 1).next_multiple_of(8);
             if filled_bytes + record_len > buffer_len {
                 break;
             }
@@ -432,7 +432,8 @@ fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
             entry[8..16].copy_from_slice(&next_index.to_le_bytes());
             entry[16..18].copy_from_slice(&(record_len as u16).to_le_bytes());
             entry[18] = if is_dir { libc::DT_DIR } else { libc::DT_REG };
-            entry[HEADER_BYTES..HEADER_BYTES + name.len()].copy_from_slice(name.as_bytes());
+            entry[DIRENT_HEADER_BYTES..DIRENT_HEADER_BYTES + name.len()]
+                .copy_from_slice(name.as_bytes());
         }
         Ok(filled_bytes)
     }))

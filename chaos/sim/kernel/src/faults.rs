@@ -54,16 +54,17 @@ pub fn set_tcp_segments_delayed(machine: Machine, is_delayed: bool) {
     with_world(|world| world.network.set_delayed(machine, is_delayed));
 }
 
-/// Resets a random half of a machine's connections to other machines. A request may then be
-/// executed although its response is lost.
+/// Resets a random half of a machine's connections to other machines. A request in flight may then
+/// be executed, while its response is lost.
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
         for stream_id in world.descriptors.stream_ids() {
             let Some(socket) = world.descriptors.stream(stream_id) else {
                 continue;
             };
-            let is_remote = socket.machine == machine && socket.peer_machine != machine;
-            if let Some(peer) = socket.peer.filter(|_| is_remote)
+            let is_connected_to_other_machine =
+                socket.machine == machine && socket.peer_machine != machine;
+            if let Some(peer) = socket.peer.filter(|_| is_connected_to_other_machine)
                 && world.random.once_in(2)
             {
                 world.reset_connection(stream_id, peer);

@@ -1,9 +1,9 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
 //! While [`INTERCEPTING`] is set, the kernel raises a signal for each `syscall` instruction instead
-//! of executing it. This applies to the standard library, to glibc and to a crate's own assembly,
-//! so no call can be missed. The only exemption is the assembly stub below, called the gate. A call
-//! that the simulation does not implement aborts the run and prints the call's number.
+//! of executing it. This also covers calls made by the standard library, by glibc and by inline
+//! assembly, so no call can be missed. The only exemption is the assembly stub below, called the
+//! gate. A call that the simulation does not implement aborts the run and prints the call's number.
 //!
 //! Handling a signal costs more than simulating a typical call. This module therefore also
 //! overrides the libc wrappers that the servers use most, so that they enter the simulation
@@ -92,7 +92,7 @@ pub fn install_signal_handler(signal: i32, handler: SignalHandler) -> bool {
     real_syscall(libc::SYS_rt_sigaction, arguments) == 0
 }
 
-/// Enables syscall user dispatch for the calling thread.
+/// Enables syscall user dispatch for the calling thread. Returns true on success.
 pub fn register_thread() -> bool {
     let gate_address = tenfour_sim_gate_begin as *const () as usize;
     let gate_len = tenfour_sim_gate_end as *const () as usize - gate_address;
@@ -107,7 +107,7 @@ pub fn register_thread() -> bool {
     real_syscall(libc::SYS_prctl, arguments) == 0
 }
 
-/// Lets system calls reach the real kernel, while the simulator's own code runs.
+/// Lets system calls reach the real kernel. Called before the simulator's own code runs.
 pub fn stop_intercepting() {
     INTERCEPTING.store(0, Ordering::Relaxed);
 }

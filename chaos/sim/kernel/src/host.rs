@@ -1,4 +1,5 @@
-//! Host process setup for reproducible runs: fixed addresses, CPU pinning and a CPU time limit.
+//! Sets up the real process for reproducible runs: no address space randomisation, CPU pinning and
+//! a CPU time limit.
 
 use std::time::Duration;
 
@@ -54,8 +55,8 @@ impl CpuList {
     }
 }
 
-/// Limits this process's CPU time. Also restricts malloc to one arena, so that the addresses it
-/// returns do not depend on the calling thread.
+/// Limits this process's CPU time. Also restricts malloc to one arena, so that allocation addresses
+/// do not depend on the calling thread.
 pub fn set_limits(max_cpu_time: Duration) {
     let limit = libc::rlimit {
         rlim_cur: max_cpu_time.as_secs(),

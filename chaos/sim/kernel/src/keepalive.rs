@@ -41,8 +41,8 @@ impl World {
             }
             return;
         }
-        // The peer's machine is reachable, but may no longer know this connection, as after a power
-        // cut.
+        // The peer's machine is reachable, but it may have lost its end of this connection, for
+        // example in a power cut.
         if self.descriptors.stream(peer).is_none() {
             self.fail_stream(stream_id, libc::ECONNRESET);
         } else if let Some(socket) = self.descriptors.stream(stream_id) {
@@ -50,8 +50,9 @@ impl World {
         }
     }
 
-    /// Starts probing the connections between the two machines, so that they eventually time out.
-    /// Skips connections that have neither keep-alive enabled nor data in flight.
+    /// Starts probing the connections between two machines whose link was cut, so that the
+    /// connections eventually time out. Skips connections that have neither keep-alive enabled nor
+    /// data in flight.
     pub fn probe_cut_streams(&mut self, first_machine: Machine, second_machine: Machine) {
         for stream_id in self.descriptors.stream_ids() {
             let Some(socket) = self.descriptors.stream(stream_id) else {

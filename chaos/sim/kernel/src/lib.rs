@@ -1,15 +1,14 @@
 //! A simulated operating system that runs many machines in one process: threads, time, randomness,
 //! files and TCP.
 //!
-//! The servers, including the standard library, run on it unchanged and cannot see the real
-//! machine. The seed fully determines a run. This crate does not depend on tenfour.
+//! The servers and the standard library run on it unchanged, and cannot see the real machine. The
+//! seed fully determines a run. This crate does not depend on tenfour.
 //!
 //! The entry points are [`init`], which creates the simulated world, and [`start_process`], which
 //! runs a program on one machine. `gate` intercepts system calls, `syscalls` dispatches them,
 //! `threads` is the scheduler, and [`faults`] injects faults.
 //!
-//! Registers and system call numbers are those of x86-64; on other architectures the crate is
-//! empty.
+//! The crate uses x86-64 registers and system call numbers. On other architectures it is empty.
 #![cfg(target_arch = "x86_64")]
 #![allow(unsafe_code)] // This crate replaces the kernel, so it handles raw system calls and their pointers.
 

@@ -12,8 +12,8 @@ const REMOTE_LATENCY_RANGE_NS: (u64, u64) = (30_000, 200_000);
 /// One TCP segment in this many has a much higher latency.
 const SEGMENTS_PER_LATENCY_SPIKE: u64 = 200;
 const LATENCY_SPIKE_RANGE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// Applies to the machines in `Network::delayed_machines`: one segment in this many arrives so late
-/// that its sender may have timed out and retried.
+/// For the machines in `Network::delayed_machines`, one segment in this many is delayed so long
+/// that its sender may time out and retry.
 const SEGMENTS_PER_LONG_DELAY: u64 = 30;
 const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
@@ -25,7 +25,8 @@ pub struct Network {
     cut_links: BTreeSet<(Machine, Machine)>,
     /// Extra latency of segments to and from each machine, in nanoseconds.
     extra_latency_ns: BTreeMap<Machine, u64>,
-    /// Machines for which some segments arrive seconds late and stall their connection.
+    /// Machines for which some segments arrive seconds late. Such a segment also holds up the later
+    /// segments of its connection.
     delayed_machines: BTreeSet<Machine>,
     /// Bandwidth limit of each throttled machine's links, in bytes per second. Each direction is
     /// limited separately.

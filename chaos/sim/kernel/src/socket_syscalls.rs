@@ -1,4 +1,4 @@
-//! System calls on sockets, and reads and writes on other descriptors that are not regular files.
+//! System calls on sockets. Also handles reads and writes on eventfds and on the standard streams.
 
 use super::descriptors::FileKind;
 use super::sockets::{Address, Stream};
@@ -72,19 +72,21 @@ pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<Sys
                 _ => receive(descriptor, &iovecs, arg2 as i32),
             }
         }
-        libc::SYS_read if !is_file(descriptor) => receive(descriptor, &[(arg1, arg2)], 0),
-        libc::SYS_write if !is_file(descriptor) => send(descriptor, &[(arg1, arg2)]),
-        libc::SYS_readv if !is_file(descriptor) => {
+        libc::SYS_read if !is_file_or_directory(descriptor) => {
+            receive(descriptor, &[(arg1, arg2)], 0)
+        }
+        libc::SYS_write if !is_file_or_directory(descriptor) => send(descriptor, &[(arg1, arg2)]),
+        libc::SYS_readv if !is_file_or_directory(descriptor) => {
             receive(descriptor, &user::iovecs(arg1, arg2).collect::<Vec<_>>(), 0)
         }
-        libc::SYS_writev if !is_file(descriptor) => {
+        libc::SYS_writev if !is_file_or_directory(descriptor) => {
             send(descriptor, &user::iovecs(arg1, arg2).collect::<Vec<_>>())
         }
         _ => return None,
     })
 }
 
-fn is_file(fd: i32) -> bool {
+fn is_file_or_directory(fd: i32) -> bool {
     borrow_world(|world| {
         let file_id = world.descriptors.find(fd);
         let kind = file_id
@@ -233,17 +235,17 @@ fn read_sockaddr(sockaddr_address: usize) -> Address {
 fn write_socket_address(
     world: &mut World,
     file_id: usize,
-    is_peer: bool,
+    wants_peer_address: bool,
     out_address: usize,
     length_address: usize,
 ) -> SyscallResult {
     let (ip, port) = match world.descriptors.get(file_id).map(|file| &file.kind) {
         Some(FileKind::Listener(listener)) => listener.address,
-        Some(FileKind::Stream(stream)) if is_peer && stream.peer.is_none() => {
+        Some(FileKind::Stream(stream)) if wants_peer_address && stream.peer.is_none() => {
             return errno_result(libc::ENOTCONN);
         }
         Some(FileKind::Stream(stream)) => {
-            if is_peer {
+            if wants_peer_address {
                 stream.remote_address
             } else {
                 stream.local_address

@@ -32,7 +32,7 @@ enum Segment {
     Fin,
     /// The peer has reset the connection, or has no record of it.
     Reset,
-    /// The handshake has completed.
+    /// The server has accepted the handshake, so the client's connect is complete.
     Connected,
 }
 
@@ -48,8 +48,10 @@ pub struct Stream {
     /// Whether `SO_KEEPALIVE` is set, so that even an idle connection detects a vanished peer.
     pub keepalive_enabled: bool,
     pub(super) peer_machine: Machine,
+    /// Data that has arrived, each segment with the number of its bytes that were already read.
     receive_queue: VecDeque<(Vec<u8>, usize)>,
     receive_queue_bytes: usize,
+    /// Segments that are on their way to this end.
     in_flight: VecDeque<Segment>,
     pub(super) in_flight_bytes: usize,
     last_arrival_ns: u64,
@@ -87,7 +89,7 @@ impl Stream {
         }
     }
 
-    /// Marks the stream's machine as powered off: the stream sends nothing more, not even a FIN.
+    /// Marks the stream as lost in a power cut, so that it sends nothing more, not even a FIN.
     pub fn mark_dead(&mut self) {
         self.is_broken = true;
     }
@@ -307,14 +309,14 @@ impl World {
         let Some(receiver) = self.descriptors.stream(receiver_id) else {
             return;
         };
-        let arrival_time = (now + delay_ns).max(receiver.last_arrival_ns);
-        receiver.last_arrival_ns = arrival_time;
+        let arrival_ns = (now + delay_ns).max(receiver.last_arrival_ns);
+        receiver.last_arrival_ns = arrival_ns;
         if let Segment::Data(data) = &segment {
             receiver.in_flight_bytes += data.len();
         }
         receiver.in_flight.push_back(segment);
         self.schedule(
-            arrival_time,
+            arrival_ns,
             Event::SegmentArrival {
                 stream: receiver_id,
             },
@@ -373,7 +375,8 @@ impl World {
         self.send_segment(stream_id, peer_id, Segment::Reset);
     }
 
-    /// Handles the last close of a stream: sends a FIN, or a reset if data is unread.
+    /// Handles the last close of a stream: sends a FIN to the peer, or a reset if the stream has
+    /// unread data.
     pub(super) fn on_stream_closed(&mut self, stream: &Stream) {
         let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else {
             return;

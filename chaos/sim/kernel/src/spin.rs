@@ -4,8 +4,8 @@
 //! stack match earlier samples, and it has made no simulated call since those samples. A thread
 //! that makes progress has different registers in each sample, and is not suspended.
 //!
-//! The timer is not deterministic, but the run still is: a spinning thread's state does not depend
-//! on when it is suspended.
+//! The timer is not deterministic. The run stays deterministic nevertheless, because a spinning
+//! thread's state does not depend on when the thread is suspended.
 
 use super::gate::{self, real_syscall};
 use super::threads;
@@ -13,8 +13,9 @@ use super::world::try_borrow_world;
 
 /// Sampling interval, in CPU time.
 const SAMPLE_INTERVAL_US: i64 = 1_000;
-/// Words per sample: the registers, including the instruction pointer and flags, and a digest of
-/// the top of the stack, which may hold loop counters.
+/// Number of words per sample. A sample holds the registers, including the instruction pointer and
+/// flags. Its last word is a digest of the top of the stack, because loop counters may be stored
+/// there.
 const SAMPLE_WORDS: usize = 19;
 /// A sample covers `SAMPLED_STACK_BYTES` of the stack, starting `RED_ZONE_BYTES` below the stack
 /// pointer.
@@ -131,8 +132,9 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     });
     // The thread may have been interrupted inside the allocator, so do not allocate until the
     // thread is known to be spinning.
-    let suspension = try_borrow_world(|world| world.threads.spin_detector().record_sample(sample));
-    if let Some(suspend_ns) = suspension.flatten() {
+    let suspension_ns =
+        try_borrow_world(|world| world.threads.spin_detector().record_sample(sample));
+    if let Some(suspend_ns) = suspension_ns.flatten() {
         gate::stop_intercepting();
         threads::pause(suspend_ns);
         gate::start_intercepting();
@@ -146,28 +148,32 @@ mod tests {
     #[test]
     fn only_repeating_state_counts_as_spinning() {
         let mut detector = SpinDetector::default();
-        let registers_with = |counter| {
+        let sample_with_counter = |counter| {
             let mut registers = [7; SAMPLE_WORDS];
             registers[3] = counter;
             registers
         };
-        assert!((0..100).all(|counter| detector.record_sample(registers_with(counter)).is_none()));
+        assert!((0..100).all(|counter| {
+            detector
+                .record_sample(sample_with_counter(counter))
+                .is_none()
+        }));
         assert_eq!(
             [
-                detector.record_sample(registers_with(95)),
-                detector.record_sample(registers_with(95))
+                detector.record_sample(sample_with_counter(95)),
+                detector.record_sample(sample_with_counter(95))
             ],
             [None, None]
         );
         assert_eq!(
-            detector.record_sample(registers_with(95)),
+            detector.record_sample(sample_with_counter(95)),
             Some(INITIAL_SUSPEND_NS)
         );
         assert_eq!(
-            detector.record_sample(registers_with(96)),
+            detector.record_sample(sample_with_counter(96)),
             Some(2 * INITIAL_SUSPEND_NS)
         );
         detector.reset();
-        assert_eq!(detector.record_sample(registers_with(95)), None);
+        assert_eq!(detector.record_sample(sample_with_counter(95)), None);
     }
 }

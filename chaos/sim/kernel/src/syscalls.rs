@@ -1,8 +1,8 @@
 //! Dispatches system calls to the parts of the simulation.
 //!
 //! Memory management calls go to the real kernel, since all machines use the process's real memory.
-//! These calls come from inside the allocator, so their handler must not allocate or switch
-//! threads. All other calls are simulated, and an unknown call aborts the run.
+//! The allocator makes these calls, so handling them must not allocate or switch threads. All other
+//! calls are simulated, and an unknown call aborts the run.
 
 use super::descriptors::FileKind;
 use super::gate::real_syscall;
@@ -13,8 +13,8 @@ use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
 const FIRST_SIMULATED_FD: i32 = super::descriptors::FIRST_FD;
 
-/// sled's thread pool is process-wide and serves all machines, so killing a machine must not kill
-/// the threads whose names have this prefix.
+/// Name prefix of sled's pool threads. The pool is process-wide and serves all machines, so killing
+/// a machine must not kill these threads.
 const SLED_THREAD_NAME_PREFIX: &str = "sled-";
 
 /// A raw system call result: a negative value is `-errno`.

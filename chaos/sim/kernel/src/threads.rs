@@ -33,7 +33,7 @@ enum State {
 struct Thread {
     machine: Machine,
     state: State,
-    /// Incremented for each wait, so that a stale timeout cannot end a later wait.
+    /// Incremented for each wait, so that the timeout of an earlier wait cannot end a later one.
     wait_id: u64,
     is_woken: bool,
     /// Futex word, set to 1 to give this thread the turn.
@@ -45,7 +45,7 @@ struct Thread {
 
 /// The scheduler's state.
 pub struct Threads {
-    table: Vec<Thread>,
+    threads_by_id: Vec<Thread>,
     run_queue: Vec<usize>,
     current: usize,
     /// Id of a real thread that is exiting. The next thread to run waits until the exit is
@@ -60,8 +60,8 @@ pub struct Threads {
     frozen_machines: BTreeMap<Machine, Vec<usize>>,
 }
 
-/// Id of the real thread that has the turn, or 0 while a thread is starting. It is kept outside
-/// `World` because the signal handler needs it, and may run on a thread that must not access the
+/// Id of the real thread that has the turn, or 0 while a thread is starting. The id is kept outside
+/// `World` for the sampling signal handler, which may run on a thread that must not access the
 /// world.
 static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 
@@ -72,7 +72,7 @@ impl Threads {
     /// Creates the scheduler, with the calling thread as the first thread, on machine 0.
     pub fn new() -> Self {
         let mut threads = Self {
-            table: Vec::with_capacity(4096),
+            threads_by_id: Vec::with_capacity(4096),
             run_queue: Vec::with_capacity(4096),
             current: 0,
             exiting_tid: None,
@@ -88,8 +88,8 @@ impl Threads {
 
     fn add(&mut self, machine: Machine, host_tid: i32) -> &'static AtomicU32 {
         let turn_futex: &'static AtomicU32 = Box::leak(Box::default());
-        self.run_queue.push(self.table.len());
-        self.table.push(Thread {
+        self.run_queue.push(self.threads_by_id.len());
+        self.threads_by_id.push(Thread {
             machine,
             state: State::Ready,
             wait_id: 0,
@@ -103,18 +103,18 @@ impl Threads {
 
     /// Returns the current thread's machine.
     pub fn machine(&self) -> Machine {
-        self.table[self.current].machine
+        self.threads_by_id[self.current].machine
     }
 
     /// Returns the current thread's spin detector.
     pub fn spin_detector(&mut self) -> &mut SpinDetector {
-        &mut self.table[self.current].spin_detector
+        &mut self.threads_by_id[self.current].spin_detector
     }
 
     fn set_current(&mut self, thread_id: usize) -> &'static AtomicU32 {
         self.current = thread_id;
-        RUNNING_TID.store(self.table[thread_id].host_tid, Ordering::Relaxed);
-        self.table[thread_id].turn_futex
+        RUNNING_TID.store(self.threads_by_id[thread_id].host_tid, Ordering::Relaxed);
+        self.threads_by_id[thread_id].turn_futex
     }
 
     pub fn current(&self) -> usize {
@@ -123,14 +123,14 @@ impl Threads {
 
     /// Moves the current thread to `machine`. Threads that it spawns inherit the machine.
     pub fn move_current_to(&mut self, machine: Machine) {
-        self.table[self.current].machine = machine;
+        self.threads_by_id[self.current].machine = machine;
     }
 
     /// Wakes a thread. Does nothing if the thread is not waiting.
     pub fn wake(&mut self, thread_id: usize) {
-        if self.table[thread_id].state == State::Waiting {
-            self.table[thread_id].state = State::Ready;
-            self.table[thread_id].is_woken = true;
+        if self.threads_by_id[thread_id].state == State::Waiting {
+            self.threads_by_id[thread_id].state = State::Ready;
+            self.threads_by_id[thread_id].is_woken = true;
             self.run_queue.push(thread_id);
         }
     }
@@ -193,12 +193,12 @@ impl Threads {
         }
     }
 
-    /// Kills a machine's threads. The threads keep running only until they have released any
-    /// process-wide locks; see [`super::killed`].
+    /// Kills a machine's threads. The threads keep running until they have released any
+    /// process-wide locks, and are then parked; see [`super::killed`].
     pub fn kill_machine(&mut self, machine: Machine) {
         self.freeze(machine, false);
         for thread in self
-            .table
+            .threads_by_id
             .iter_mut()
             .filter(|thread| thread.machine == machine)
         {
@@ -215,7 +215,7 @@ impl Threads {
             self.run_queue.extend(
                 suspended_threads
                     .into_iter()
-                    .filter(|thread| self.table[*thread].state == State::Ready),
+                    .filter(|thread| self.threads_by_id[*thread].state == State::Ready),
             );
         }
     }
@@ -223,7 +223,7 @@ impl Threads {
 
 impl World {
     pub(super) fn on_wait_timeout(&mut self, thread_id: usize, wait_id: u64) {
-        let waiter = &mut self.threads.table[thread_id];
+        let waiter = &mut self.threads.threads_by_id[thread_id];
         if waiter.state == State::Waiting && waiter.wait_id == wait_id {
             waiter.state = State::Ready;
             self.threads.run_queue.push(thread_id);
@@ -231,7 +231,7 @@ impl World {
     }
 
     /// Picks the next thread to run. If none is runnable, advances time to the next event.
-    fn pick_next(&mut self) -> usize {
+    fn pick_next_thread(&mut self) -> usize {
         loop {
             self.run_due_events();
             if !self.threads.run_queue.is_empty() {
@@ -240,7 +240,7 @@ impl World {
                 match self
                     .threads
                     .frozen_machines
-                    .get_mut(&self.threads.table[thread_id].machine)
+                    .get_mut(&self.threads.threads_by_id[thread_id].machine)
                 {
                     Some(suspended_threads) => suspended_threads.push(thread_id),
                     None => return thread_id,
@@ -260,9 +260,9 @@ impl World {
 fn switch_thread() {
     let (own_turn_futex, next_turn_futex) = borrow_world(|world| {
         let current_id = world.threads.current;
-        let next_thread = world.pick_next();
+        let next_thread = world.pick_next_thread();
         (
-            world.threads.table[current_id].turn_futex,
+            world.threads.threads_by_id[current_id].turn_futex,
             (next_thread != current_id).then(|| world.threads.set_current(next_thread)),
         )
     });
@@ -312,7 +312,7 @@ fn reap_exiting_thread() {
 pub fn wait(deadline: Option<u64>) -> bool {
     borrow_world(|world| {
         let current_id = world.threads.current;
-        let thread = &mut world.threads.table[current_id];
+        let thread = &mut world.threads.threads_by_id[current_id];
         thread.state = State::Waiting;
         thread.is_woken = false;
         thread.wait_id += 1;
@@ -328,7 +328,7 @@ pub fn wait(deadline: Option<u64>) -> bool {
         }
     });
     switch_thread();
-    borrow_world(|world| world.threads.table[world.threads.current].is_woken)
+    borrow_world(|world| world.threads.threads_by_id[world.threads.current].is_woken)
 }
 
 /// Blocks the current thread for the given simulated time.
@@ -374,7 +374,7 @@ fn reschedule() {
 pub fn park_forever() -> ! {
     borrow_world(|world| {
         let current = world.threads.current;
-        world.threads.table[current].state = State::Dead;
+        world.threads.threads_by_id[current].state = State::Dead;
     });
     loop {
         switch_thread();
@@ -385,9 +385,9 @@ pub fn park_forever() -> ! {
 pub fn exit() -> ! {
     let next_turn_futex = borrow_world(|world| {
         let threads = &mut world.threads;
-        threads.table[threads.current].state = State::Dead;
-        threads.exiting_tid = Some(threads.table[threads.current].host_tid);
-        let next_thread = world.pick_next();
+        threads.threads_by_id[threads.current].state = State::Dead;
+        threads.exiting_tid = Some(threads.threads_by_id[threads.current].host_tid);
+        let next_thread = world.pick_next_thread();
         world.threads.set_current(next_thread)
     });
     give_turn(next_turn_futex);
@@ -426,9 +426,9 @@ type PthreadCreateFn =
     unsafe extern "C" fn(*mut u64, *const c_void, ThreadStartFn, *mut c_void) -> i32;
 
 struct SpawnInfo {
-    body: ThreadStartFn,
+    start_routine: ThreadStartFn,
     argument: *mut c_void,
-    turn: &'static AtomicU32,
+    turn_futex: &'static AtomicU32,
     has_started: AtomicBool,
 }
 
@@ -458,9 +458,9 @@ unsafe extern "C" fn pthread_create(
     }
     let turn_futex = borrow_world(|world| world.threads.add(world.machine(), 0));
     let spawn_info: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
-        body: start_routine,
+        start_routine,
         argument,
-        turn: turn_futex,
+        turn_futex,
         has_started: AtomicBool::new(false),
     }));
     // SAFETY: the caller's `thread` and `attributes` are passed on unchanged, and `thread_main`
@@ -492,12 +492,12 @@ extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
         super::abort("failed to enable syscall user dispatch for a new thread");
     }
     spawn_info.has_started.store(true, Ordering::Release);
-    await_turn(spawn_info.turn);
+    await_turn(spawn_info.turn_futex);
     borrow_world(|world| {
         let (current_id, host_tid) = (world.threads.current, host_thread_id());
-        world.threads.table[current_id].host_tid = host_tid;
+        world.threads.threads_by_id[current_id].host_tid = host_tid;
         RUNNING_TID.store(host_tid, Ordering::Relaxed);
     });
     gate::start_intercepting();
-    (spawn_info.body)(spawn_info.argument)
+    (spawn_info.start_routine)(spawn_info.argument)
 }

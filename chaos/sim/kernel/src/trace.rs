@@ -7,8 +7,9 @@
 use super::gate::real_syscall;
 use std::fmt::Write;
 
-/// Descriptor for the text log: standard input, which the parent process opens for writing. Passing
-/// a path instead would make the memory layout depend on the path's length.
+/// The text log is written to descriptor 0 (standard input), which the parent process opens for
+/// writing. Passing the log's path to this process instead would make the memory layout depend on
+/// the path's length.
 pub const TRACE_FD: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;
@@ -55,7 +56,7 @@ impl Trace {
         }
         let mut line_writer = TruncatingWriter {
             buffer: &mut self.buffer,
-            remaining: LINE_BYTES_MAX - 1,
+            remaining_bytes: LINE_BYTES_MAX - 1,
         };
         let _ = write!(
             line_writer,
@@ -98,14 +99,15 @@ impl Trace {
 /// A writer that truncates overlong lines.
 struct TruncatingWriter<'a> {
     buffer: &'a mut Vec<u8>,
-    remaining: usize,
+    remaining_bytes: usize,
 }
 
 impl Write for TruncatingWriter<'_> {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
-        let count = text.len().min(self.remaining);
-        self.buffer.extend_from_slice(&text.as_bytes()[..count]);
-        self.remaining -= count;
+        let fitting_bytes = text.len().min(self.remaining_bytes);
+        self.buffer
+            .extend_from_slice(&text.as_bytes()[..fitting_bytes]);
+        self.remaining_bytes -= fitting_bytes;
         Ok(())
     }
 }

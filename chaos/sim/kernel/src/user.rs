@@ -6,7 +6,7 @@
 
 use std::ffi::CStr;
 
-/// Borrows the caller's buffer for reading.
+/// Borrows a system call's input buffer.
 pub fn bytes(address: usize, length: usize) -> &'static [u8] {
     if length == 0 {
         return &[];
@@ -15,7 +15,7 @@ pub fn bytes(address: usize, length: usize) -> &'static [u8] {
     unsafe { std::slice::from_raw_parts(std::ptr::with_exposed_provenance(address), length) }
 }
 
-/// Borrows the caller's buffer for writing.
+/// Borrows a system call's output buffer.
 pub fn bytes_mut(address: usize, length: usize) -> &'static mut [u8] {
     if length == 0 {
         return &mut [];

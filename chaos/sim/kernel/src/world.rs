@@ -1,7 +1,7 @@
 //! The global state of the simulated world, and access to it.
 //!
-//! Only one thread runs at a time, so no lock is needed; [`borrow_world`] asserts that it is not
-//! re-entered.
+//! Only one thread runs at a time, so no lock is needed; [`borrow_world`] asserts that the world is
+//! not borrowed twice.
 
 use super::descriptors::Descriptors;
 use super::disk::Disks;
@@ -117,7 +117,8 @@ pub fn borrow_world<T>(operation: impl FnOnce(&mut World) -> T) -> T {
     result
 }
 
-/// Like [`borrow_world`], but returns `None` if the world is already borrowed. For signal handlers.
+/// Like [`borrow_world`], but returns `None` if the world is already borrowed. Signal handlers use
+/// this function, because they may interrupt a borrow.
 pub fn try_borrow_world<T>(operation: impl FnOnce(&mut World) -> T) -> Option<T> {
     (!IS_BORROWED.load(Ordering::Relaxed)).then(|| borrow_world(operation))
 }
