@@ -5,10 +5,9 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 
 /// Combines the scrub progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {
-    let (completed_request, ended_seconds_ago) = (u64::MAX, Some(0));
     let mut total = ScrubProgress {
-        completed_request,
-        ended_seconds_ago,
+        completed_request: u64::MAX,
+        ended_seconds_ago: (!status.scrub.is_empty()).then_some(0),
         ..ScrubProgress::default()
     };
     for progress in status.scrub.values() {
@@ -78,6 +77,11 @@ pub fn as_json(total: &ScrubProgress) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_scan_is_claimed_before_a_node_has_reported() {
+        assert_eq!(sum(&ClusterStatus::default()).ended_seconds_ago, None);
+    }
 
     #[test]
     fn line_shows_progress_last_cycle_and_bad_shards() {

@@ -15,7 +15,7 @@ use hyper::HeaderMap;
 use s3s::dto::{
     Bucket, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput, DeleteBucketInput,
     DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput,
-    HeadBucketOutput, ListBucketsInput, ListBucketsOutput,
+    HeadBucketOutput, ListBucketsInput, ListBucketsOutput, Tagging,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ObjectLock};
@@ -38,7 +38,7 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
         settings.object_lock = Some(ObjectLock::default());
     }
     if let Some(BucketTags(document)) = request.extensions.get() {
-        let tags = serialize_bucket_tags(parse_document(document)?)?;
+        let tags = serialize_bucket_tags(parse_requested_tags(document)?)?;
         settings
             .documents
             .extend(tags.map(|tags| (TAGGING_SETTING.to_owned(), tags)));
@@ -50,13 +50,20 @@ fn arn_header(bucket: &str) -> HeaderMap {
     to_header_map(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
+fn parse_requested_tags(document: &str) -> Result<Tagging, Rejection> {
+    parse_document(document).map_err(|_| {
+        let message = "The Tags element of the CreateBucketConfiguration is malformed.";
+        errors::rejection(S3ErrorCode::MalformedXML, message)
+    })
+}
+
 /// Returns the policy condition keys supplied by the body of a `CreateBucket` request.
 fn condition_keys(
     request: &S3Request<CreateBucketInput>,
 ) -> Result<Vec<ConditionValue>, Rejection> {
     let mut keys = match request.extensions.get() {
         Some(BucketTags(document)) => condition_keys::from_bucket_tags(
-            parse_tags(parse_document(document)?, BUCKET_TAGS_MAX)?.into_iter(),
+            parse_tags(parse_requested_tags(document)?, BUCKET_TAGS_MAX)?.into_iter(),
         ),
         None => Vec::new(),
     };
