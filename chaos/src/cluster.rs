@@ -4,8 +4,8 @@
 //! kills. `tenfour up` also stops the whole cluster when its standard input closes, so the cluster
 //! stops no matter how the harness exits.
 //!
-//! Each process is started by a launcher script, which enters the process's network namespace and
-//! applies the environment variable set by [`Cluster::set_next_env`].
+//! Each process is started by a launcher script. The script enters the process's network namespace
+//! and applies the environment variable set by [`Cluster::set_next_env`].
 
 use crate::net::Network;
 use crate::schedule::SMALL_DISK_NODE_COUNT;
@@ -47,7 +47,7 @@ pub struct ClusterOptions {
     pub is_isolated: bool,
     /// Whether the gateways' read cache is enabled.
     pub cache: bool,
-    /// Overrides the length of a day for lifecycle rules.
+    /// Shortened length of a day for lifecycle rules; `None` keeps 24 hours.
     pub lifecycle_day: Option<Duration>,
     /// Whether gateways encrypt all objects.
     pub encrypt: bool,
@@ -136,7 +136,8 @@ impl Cluster {
         if options.is_plaintext {
             command.args(["--wire-encryption", "never"]);
         }
-        // The default depends on the machine, whereas the memory limit of `resources` is fixed.
+        // Set the cache size explicitly: its default depends on the machine, but the `resources`
+        // module checks a fixed memory limit.
         command.args(["--cache", if options.cache { "256MiB" } else { "0" }]);
         let bind_address = if network.is_some() {
             "0.0.0.0"
@@ -281,11 +282,14 @@ impl Cluster {
     /// Returns the supervisor's log lines about processes that exited or had to be killed.
     pub fn exit_log_lines(&self) -> Vec<String> {
         let log = std::fs::read_to_string(&self.log_path).unwrap_or_default();
-        let is_exit = |line: &&str| {
+        let is_exit_line = |line: &&str| {
             line.contains("a process exited unexpectedly")
                 || line.contains("a process did not stop")
         };
-        log.lines().filter(is_exit).map(str::to_owned).collect()
+        log.lines()
+            .filter(is_exit_line)
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns the log of each process, by name.
@@ -376,11 +380,11 @@ async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<Strin
 
 /// Returns the first of `count` consecutive free ports.
 fn first_free_port(count: u16) -> Result<u16> {
-    let is_free = |first_port: &u16| {
+    let is_port_range_free = |first_port: &u16| {
         (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
     };
     let mut candidates = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
     candidates
-        .find(is_free)
+        .find(is_port_range_free)
         .context("failed to find enough consecutive free ports for the gateways")
 }

@@ -56,13 +56,13 @@ fn colour_for_kind(kind: &str) -> &'static str {
 }
 
 fn render_timeline(run: &RunReport) -> String {
-    let end_us = run
+    let run_end_us = run
         .history
         .iter()
         .map(|record| record.end_us)
         .chain(run.faults.iter().map(|fault| fault.until))
         .max();
-    let pixels_per_us = (PAGE_WIDTH - LEFT_MARGIN - 10.0) / end_us.unwrap_or(1).max(1) as f64;
+    let pixels_per_us = (PAGE_WIDTH - LEFT_MARGIN - 10.0) / run_end_us.unwrap_or(1).max(1) as f64;
     let time_to_x = |time_us: u64| LEFT_MARGIN + time_us as f64 * pixels_per_us;
     let mut victims: Vec<&str> = run
         .faults
@@ -76,7 +76,7 @@ fn render_timeline(run: &RunReport) -> String {
     let mut svg = format!(
         "<svg width=\"{PAGE_WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">"
     );
-    draw_axes(&mut svg, end_us.unwrap_or(0), &time_to_x);
+    draw_axes(&mut svg, run_end_us.unwrap_or(0), &time_to_x);
     for record in &run.history {
         draw_marker(&mut svg, record, time_to_x(record.start_us));
     }

@@ -1,9 +1,9 @@
-//! The process harness: runs a real cluster under load and faults, and checks that the store upheld
-//! its guarantees.
+//! The chaos test harness: runs a real cluster under load and faults, and checks that the store
+//! upheld its guarantees.
 //!
-//! [`run`] executes one run from a seed. [`cluster`] starts the processes, and [`load::workload`]
-//! records a [`load::history`] of what its clients observed. Meanwhile [`faults`] injects the
-//! faults that [`schedule`] has planned, using [`net`] for partitions.
+//! [`run`] executes one test run, which a seed determines. [`cluster`] starts the processes, and
+//! [`load::workload`] records a [`load::history`] of what its clients observed. Meanwhile
+//! [`faults`] injects the faults that [`schedule`] has planned, using [`net`] for partitions.
 //!
 //! Afterwards, [`checks::register`] and [`checks::listing`] check the history.
 //! [`checks::convergence`] and [`checks::disks`] check the stripes, [`checks::replicas`] checks the

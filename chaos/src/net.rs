@@ -1,8 +1,8 @@
 //! A private network for the run, in which processes can be partitioned from each other.
 //!
-//! The harness re-executes itself in new network and mount namespaces, so that nothing is left
-//! behind however it exits. Each cluster process gets its own network namespace, connected to the
-//! harness's namespace by a veth pair.
+//! The harness re-executes itself in new network and mount namespaces, so that it leaves nothing
+//! behind, no matter how it exits. Each cluster process gets its own network namespace, connected
+//! to the harness's namespace by a veth pair.
 //!
 //! The harness's namespace acts as the router. A partition is a routing rule in that namespace,
 //! which silently drops traffic from one process to another, in one direction. The clients run in
@@ -57,7 +57,7 @@ pub fn enter_namespaces() -> Result<()> {
 }
 
 pub struct Network {
-    hosts: Vec<(String, Ipv4Addr)>,
+    addresses_by_process: Vec<(String, Ipv4Addr)>,
 }
 
 /// A network partition, which lasts until it is healed.
@@ -100,13 +100,13 @@ impl Network {
         run_command("sh", &[], &script)
             .context("failed to set up the network namespaces of the cluster's processes")?;
         Ok(Self {
-            hosts: process_addresses,
+            addresses_by_process: process_addresses,
         })
     }
 
     /// Returns the address of a process.
     pub fn address(&self, name: &str) -> Option<Ipv4Addr> {
-        self.hosts
+        self.addresses_by_process
             .iter()
             .find(|(process_name, _)| process_name == name)
             .map(|(_, address)| *address)
@@ -114,7 +114,10 @@ impl Network {
 
     /// Returns the addresses of all processes with this role, in order and separated by commas.
     pub fn addresses(&self, role: &str) -> String {
-        let role_entries = self.hosts.iter().filter(|(name, _)| name.starts_with(role));
+        let role_entries = self
+            .addresses_by_process
+            .iter()
+            .filter(|(name, _)| name.starts_with(role));
         role_entries
             .map(|(_, address)| address.to_string())
             .collect::<Vec<_>>()

@@ -25,8 +25,8 @@ pub struct RunReport {
     pub final_read_count: usize,
     /// Samples of the health model during the load.
     pub health_samples: Vec<Sample>,
-    /// Processes that the final fault tolerance check stopped, because the health model claimed
-    /// that the cluster could tolerate their loss.
+    /// Processes that were stopped at the end of the run, to verify the health model's claim that
+    /// the cluster could tolerate their loss.
     pub processes_stopped_in_tolerance_check: Vec<String>,
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,

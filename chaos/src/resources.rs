@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::fs::DirEntry;
 use tenfour_types::native::login::day_number;
 
-/// Maximum increase in the number of file descriptors of a process that was never restarted during
-/// the run.
+/// Maximum growth of a process's file descriptor count during the run. Restarted processes are not
+/// checked.
 const DESCRIPTOR_GROWTH_MAX: u64 = 200;
 /// Maximum resident memory of a process: twice the size of its buffer pools.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
@@ -149,7 +149,7 @@ fn unexplained_exits(
         is_at_crash_point
             || wipe_faults.any(|fault| mentions_victim(line, fault) && exited_soon_after(fault))
     };
-    let (killed_exits, other_exits): (Vec<&String>, Vec<&String>) = exit_log_lines
+    let (sigkill_exits, other_exits): (Vec<&String>, Vec<&String>) = exit_log_lines
         .iter()
         .partition(|line| line.contains("SIGKILL"));
     let mut problems: Vec<String> = other_exits
@@ -157,10 +157,10 @@ fn unexplained_exits(
         .filter(|line| !is_explained(line))
         .cloned()
         .collect();
-    if killed_exits.len() > injected_kill_count {
+    if sigkill_exits.len() > injected_kill_count {
         problems.push(format!(
             "{} processes died from SIGKILL, but the injected faults explain only {injected_kill_count}",
-            killed_exits.len()
+            sigkill_exits.len()
         ));
     }
     problems

@@ -1,11 +1,12 @@
 //! Plans a run's faults in advance, from its seed.
 //!
-//! Invariant, as far as a plan can ensure it: at most four nodes, one metadata replica and one
+//! The plan aims to ensure that at most four nodes, one metadata replica and one
 //! gateway are faulty at any time. A killed process counts as faulty until its supervisor is
-//! expected to have restarted it. A node with corrupted files counts for the rest of the run, and a
-//! wiped node until its shards are expected to be rebuilt. Faults that exceed the cluster's
-//! tolerance (killing many nodes, or all processes) are injected alone, with a fault-free period
-//! before and after. A [small](is_small) cluster gets one fault of a node at a time.
+//! expected to have restarted it. A node with corrupted files counts as faulty for the rest of the
+//! run. A wiped node counts as faulty until its shards are expected to be rebuilt. Faults that
+//! exceed the cluster's tolerance (killing many nodes, or all processes) are injected alone, with a
+//! fault-free period before and after. In a [small](is_small) cluster, only one node is faulty at a
+//! time.
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -36,8 +37,7 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 const DOUBLE_RESTART_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
-/// Time after a pause, or another fault with a duration, for which the process still counts as
-/// faulty.
+/// How long a process still counts as faulty after a pause or another lasting fault has ended.
 const PAUSE_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// Maximum duration of a pause, or of another fault with a duration.
 const FAULT_DURATION_MS_MAX: u64 = 6000;
@@ -54,10 +54,10 @@ pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 /// Time between faults.
 const FAULT_INTERVAL_RANGE_MS: std::ops::Range<u64> = 400..3000;
 
-/// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may survive the
-/// loss of only one node, and of none while shards are misplaced.
-pub fn is_small(nodes: usize) -> bool {
-    nodes < TOTAL_SHARDS
+/// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may tolerate
+/// only one node failure, and no node failure while shards are off their assigned disks.
+pub fn is_small(node_count: usize) -> bool {
+    node_count < TOTAL_SHARDS
 }
 
 /// Kinds of faults.
@@ -137,7 +137,8 @@ impl FaultKind {
         matches!(self, Self::KillMany | Self::KillAll)
     }
 
-    /// Whether the fault takes a node's shards away, or makes a gateway store shards elsewhere.
+    /// Whether the fault makes a node's shards unavailable, or makes a gateway write shards to
+    /// disks other than their assigned ones.
     pub fn affects_shards(self) -> bool {
         !self.causes_outage() && (self.role() == "node" || self == Self::CutGateway)
     }
@@ -254,7 +255,7 @@ fn plan_tolerable_faults(
     random: &mut StdRng,
     run_duration: Duration,
     kinds: &[FaultKind],
-    processes: ProcessCounts,
+    process_counts: ProcessCounts,
     outage_times: &[Duration],
 ) -> Vec<PlannedFault> {
     let mut faults: Vec<PlannedFault> = Vec::new();
@@ -271,20 +272,23 @@ fn plan_tolerable_faults(
         };
         for _ in 0..victim_count {
             let first_node = if kind == FaultKind::FillDisk {
-                processes.nodes + 1 - SMALL_DISK_NODE_COUNT
+                process_counts.nodes + 1 - SMALL_DISK_NODE_COUNT
             } else {
                 1
             };
             let victim = match kind.role() {
                 "node" => format!(
                     "node-{:02}",
-                    random.random_range(first_node..=processes.nodes)
+                    random.random_range(first_node..=process_counts.nodes)
                 ),
                 "meta" => format!(
                     "meta-{}",
-                    random.random_range(1..=processes.meta_replica_count)
+                    random.random_range(1..=process_counts.meta_replica_count)
                 ),
-                role => format!("{role}-{}", random.random_range(1..=processes.gateways)),
+                role => format!(
+                    "{role}-{}",
+                    random.random_range(1..=process_counts.gateways)
+                ),
             };
             let duration = Duration::from_millis(random.random_range(500..FAULT_DURATION_MS_MAX));
             let duration = if kind.has_duration() {
@@ -302,7 +306,7 @@ fn plan_tolerable_faults(
                 start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0 > *outage_time
                     && start_offset < *outage_time + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1
             });
-            if !is_near_outage && is_tolerable(&faults, &fault, processes) {
+            if !is_near_outage && is_tolerable(&faults, &fault, process_counts) {
                 faults.push(fault);
             }
         }
@@ -324,7 +328,7 @@ fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
 fn is_tolerable(
     earlier_faults: &[PlannedFault],
     fault: &PlannedFault,
-    processes: ProcessCounts,
+    process_counts: ProcessCounts,
 ) -> bool {
     let role_of = |name: &str| name.split('-').next().map(str::to_owned);
     let same_role_faults = earlier_faults
@@ -344,7 +348,8 @@ fn is_tolerable(
         names.dedup();
         names.len()
     };
-    let max_faulty = if fault.victim.starts_with("node") && !is_small(processes.nodes as usize) {
+    let max_faulty = if fault.victim.starts_with("node") && !is_small(process_counts.nodes as usize)
+    {
         FAULTY_NODES_MAX
     } else {
         1

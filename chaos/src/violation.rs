@@ -1,4 +1,4 @@
-//! The finding that both checkers and workloads report.
+//! Invariant violations, which both the checkers and the workloads report.
 
 use serde::Serialize;
 

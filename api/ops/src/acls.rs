@@ -1,4 +1,4 @@
-//! Determines the ACL of a bucket or object from the ACL that a request asks for.
+//! Validates the ACL in a request, and resolves it to the ACL to store for a bucket or object.
 
 use crate::buckets::bucket_owner;
 use crate::rejection::Rejection;
@@ -22,7 +22,7 @@ impl From<AclError> for Rejection {
     }
 }
 
-/// Extracts the ACL controls from a bucket's settings.
+/// Returns the bucket settings that restrict ACLs: object ownership and the public access block.
 pub fn acl_controls(settings: &BucketSettings) -> AclControls {
     let public_access = PublicAccessBlock::from_settings(settings);
     AclControls {

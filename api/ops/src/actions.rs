@@ -17,7 +17,8 @@ pub const LIST_VERSIONS: &str = "s3:ListBucketVersions";
 /// Allows removing or shortening a governance-mode retention.
 pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
-/// Returns the actions that an operation requires, or `None` if the operation is unlisted.
+/// Returns the actions that an operation requires, or `None` if this module does not list the
+/// operation.
 pub fn for_operation(operation: &str, has_version_id: bool) -> Option<Actions> {
     let version_actions = if has_version_id {
         for_version_operation(operation)

@@ -83,7 +83,7 @@ pub fn split(mut headers: Headers) -> (Headers, Attributes) {
     (headers, attributes)
 }
 
-/// Records the owner and ACL grants of a new object.
+/// Records the owner and ACL grants of a new object in an internal header.
 pub fn put_acl(headers: &mut Headers, owner: String, grants: Option<String>) {
     let acl = serde_json::json!([owner, grants]).to_string();
     headers.0.retain(|(name, _)| name != ACL_HEADER);
@@ -368,14 +368,14 @@ pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Reje
         return Err(Rejection::new("InvalidTag", message).with_status(400));
     }
     for (index, (name, value)) in tags.iter().enumerate() {
-        let is_allowed = |ch: char| ch.is_alphanumeric() || " +-=._:/@".contains(ch);
+        let is_allowed_char = |ch: char| ch.is_alphanumeric() || " +-=._:/@".contains(ch);
         if name.is_empty()
             || name.chars().count() > TAG_NAME_CHARS_MAX
-            || !name.chars().all(is_allowed)
+            || !name.chars().all(is_allowed_char)
         {
             return Err(invalid_tag_error("The TagKey you have provided is invalid"));
         }
-        if value.chars().count() > TAG_VALUE_CHARS_MAX || !value.chars().all(is_allowed) {
+        if value.chars().count() > TAG_VALUE_CHARS_MAX || !value.chars().all(is_allowed_char) {
             return Err(invalid_tag_error(
                 "The TagValue you have provided is invalid",
             ));

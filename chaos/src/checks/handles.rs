@@ -1,9 +1,9 @@
-//! Handle workload. Through each gateway, a user (the holder) opens objects and keeps reading them
-//! while root overwrites and deletes them, and finally revokes the holder's access.
+//! Workload for object handles. Through each gateway, a user (the holder) opens objects and keeps
+//! reading them while root overwrites and deletes them, and finally revokes the holder's access.
 //!
-//! A read must return bytes of the opened version (I3), and must fail from one second after the
-//! gateway has started to deny the holder (I12). Each round uses a new key, so that a policy change
-//! with an unknown outcome cannot restore access later.
+//! A read must return bytes of the opened version (I3). Once the gateway has denied the holder's
+//! requests for one second, reads through open handles must fail too (I12). Each round uses a new
+//! key, so that a policy change with an unknown outcome cannot restore access later.
 
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
@@ -27,18 +27,18 @@ const HOLDER_CREDENTIALS: (&str, &str) = ("holder", "a-holder-of-handles");
 const FIRST_CLIENT_ID: u16 = 3200;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(100);
-/// Number of pauses in the second within which a handle must end.
-const REVOCATION_PAUSES: u32 = 10;
+/// Number of pauses that add up to one second, the time limit for revoking a handle.
+const REVOCATION_PAUSE_COUNT: u32 = 10;
 /// Number of small objects that stay open for the whole run. Each is stored alone in a stripe, so
 /// that repacking moves them.
-const KEPT_OBJECTS: u32 = 16;
+const KEPT_OBJECT_COUNT: u32 = 16;
 
 #[derive(Default)]
 pub struct HandleReport {
     violations: Vec<Violation>,
     pub verified_reads: u64,
     pub verified_revocations: u64,
-    /// Errors, which only a fault can explain.
+    /// Errors of failed operations. They are acceptable only in a run with injected faults.
     pub failures: Vec<String>,
 }
 
@@ -72,11 +72,11 @@ pub async fn run(
         };
         holder.run(&metadata, deadline)
     };
-    for part in join_all((FIRST_CLIENT_ID..).zip(&gateways).map(run_holder)).await {
-        report.violations.extend(part.violations);
-        report.verified_reads += part.verified_reads;
-        report.verified_revocations += part.verified_revocations;
-        report.failures.extend(part.failures);
+    for holder_report in join_all((FIRST_CLIENT_ID..).zip(&gateways).map(run_holder)).await {
+        report.violations.extend(holder_report.violations);
+        report.verified_reads += holder_report.verified_reads;
+        report.verified_revocations += holder_report.verified_revocations;
+        report.failures.extend(holder_report.failures);
     }
     report
 }
@@ -90,7 +90,7 @@ struct Holder<'a> {
     report: HandleReport,
 }
 
-/// What a holder keeps from round to round.
+/// The state that a holder keeps between rounds.
 struct Session {
     bucket: S3,
     client: Client,
@@ -101,7 +101,7 @@ impl Holder<'_> {
     async fn run(mut self, metadata: &Metadata, deadline: Instant) -> HandleReport {
         let mut session = None;
         while Instant::now() < deadline {
-            let step = async {
+            let step_future = async {
                 match &session {
                     Some(session) => self.run_round(session).await,
                     None => {
@@ -110,13 +110,14 @@ impl Holder<'_> {
                     }
                 }
             };
-            let result = timeout(ROUND_TIMEOUT, step).await;
+            let result = timeout(ROUND_TIMEOUT, step_future).await;
             if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 self.report.failures.push(format!("{error:#}"));
                 sleep(PAUSE).await;
             }
         }
-        // Close the connection now, so that no pin delays the garbage collection that is checked.
+        // Close the connection now, so that versions pinned by open handles do not delay garbage
+        // collection, which the run checks later.
         if let Some(session) = session {
             session.client.disconnect().await;
         }
@@ -135,8 +136,8 @@ impl Holder<'_> {
         let command = ClusterCommand::PutUser { user };
         metadata.cluster_command(command).await??;
         let attempt = self.next_sequence();
-        let name = format!("{BUCKET}-handles-{}-{attempt}", self.client_id);
-        let bucket = S3::new(&self.addresses.0, "us-east-1", &name, KEYS.0, KEYS.1)?;
+        let bucket_name = format!("{BUCKET}-handles-{}-{attempt}", self.client_id);
+        let bucket = S3::new(&self.addresses.0, "us-east-1", &bucket_name, KEYS.0, KEYS.1)?;
         bucket.create_bucket().await?;
         allow_reads(&bucket, "none").await?;
         let mut config = ClientConfig::new(access_key, secret_key);
@@ -148,7 +149,7 @@ impl Holder<'_> {
             client: Client::connect(config).await?,
             kept_objects: Vec::new(),
         };
-        for number in 0..KEPT_OBJECTS {
+        for number in 0..KEPT_OBJECT_COUNT {
             let key = format!("kept/{number}");
             let object = self.store_and_open(&session, &key, 64 << 10, false).await?;
             session.kept_objects.push(object);
@@ -208,7 +209,7 @@ impl Holder<'_> {
     async fn verify_read(&mut self, handle: &ObjectHandle, value: Value) -> Result<()> {
         let start = self.random.random_range(0..value.bytes());
         let end = self.random.random_range(start + 1..=value.bytes());
-        let earlier_failures = handle.validation_failures();
+        let validation_failures_before = handle.validation_failures();
         let data = if self.random.random_bool(0.5) {
             handle.view(start..end).await?.to_vec()
         } else {
@@ -220,9 +221,14 @@ impl Holder<'_> {
         if data.len() as u64 != end - start || !value.pattern().matches(start, &data) {
             self.add_violation("I3", handle, "returned bytes of another version");
         }
-        // The client hides this by repeating the read, but no injected fault changes memory.
-        if handle.validation_failures() > earlier_failures {
-            self.add_violation("I3", handle, "found other bytes in the gateway's copy");
+        // The client hides a validation failure by retrying the read. It is still a violation,
+        // because no injected fault corrupts memory.
+        if handle.validation_failures() > validation_failures_before {
+            self.add_violation(
+                "I3",
+                handle,
+                "read data from the gateway's memory that failed validation",
+            );
         }
         self.report.verified_reads += 1;
         Ok(())
@@ -235,11 +241,12 @@ impl Holder<'_> {
         objects: &[(ObjectHandle, Value)],
     ) -> Result<()> {
         allow_reads(&session.bucket, "none").await?;
-        // A paused or partitioned gateway cannot revoke. Count only time in which it denies requests.
-        for _ in 0..REVOCATION_PAUSES {
+        // A paused or partitioned gateway cannot revoke handles, so count only the time during
+        // which the gateway denies requests.
+        for _ in 0..REVOCATION_PAUSE_COUNT {
             let (bucket, options) = (session.bucket.bucket(), GetOptions::default());
             let result = session.client.head_object(bucket, key, &options).await;
-            let error = result.err().context("a deleted object was found")?;
+            let error = result.err().context("HEAD of a deleted object succeeded")?;
             ensure!(error.code() == Some("AccessDenied"), error);
             sleep(PAUSE).await;
         }
@@ -266,8 +273,9 @@ impl Holder<'_> {
     }
 }
 
-/// Replaces the bucket's policy with one that lets the holder read `key` and the kept objects, and
-/// see that any key is missing.
+/// Replaces the bucket's policy with one that lets the holder read `key` and the objects under
+/// `kept/`. It also grants `s3:ListBucket`, so that a missing key is not reported as
+/// `AccessDenied`.
 async fn allow_reads(bucket: &S3, key: &str) -> Result<()> {
     let (arn, user) = (
         format!("arn:aws:s3:::{}", bucket.bucket()),

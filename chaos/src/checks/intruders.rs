@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 const PAUSE_RANGE_MS: std::ops::Range<u64> = 100..600;
 /// Delay after which a presigned URL that is valid for one second has expired.
 const URL_EXPIRY_DELAY: Duration = Duration::from_millis(2500);
-const TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum declared size of an aborted upload.
 const ABORTED_UPLOAD_BYTES_MAX: u64 = 3 << 20;
 /// Maximum number of bytes trickled one at a time, and the pause after each.
@@ -64,7 +64,7 @@ pub struct Intruder {
 }
 
 impl Intruder {
-    /// Creates intruder `number` for the gateway at `address`.
+    /// Creates the intruder with index `number` for the gateway at `address`.
     pub fn new(
         number: u16,
         address: &str,
@@ -140,7 +140,7 @@ impl Intruder {
             stream.write_all(body).await?;
             read_status(&mut stream).await
         };
-        match timeout(TIMEOUT, request).await {
+        match timeout(REQUEST_TIMEOUT, request).await {
             // A 404 is a violation too: an unauthorized client must not learn whether the object
             // exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
@@ -171,9 +171,9 @@ impl Intruder {
         let url = self
             .bucket
             .put_object(Some(&Credentials::new(KEYS.0, KEYS.1)), &key)
-            .sign(TIMEOUT);
+            .sign(REQUEST_TIMEOUT);
         let content = value.pattern().to_bytes();
-        let prefix_len = self.random.random_range(0..content.len());
+        let initial_bytes = self.random.random_range(0..content.len());
         let trickled_bytes = if self.random.random_ratio(1, 4) {
             TRICKLE_BYTES_AND_PAUSE.0
         } else {
@@ -183,13 +183,13 @@ impl Intruder {
         let request = async {
             let mut stream = send_request_head("PUT", url.as_str(), object_size).await?;
             stream
-                .write_all(content.get(..prefix_len).unwrap_or_default())
+                .write_all(content.get(..initial_bytes).unwrap_or_default())
                 .await?;
             // The last byte is never sent.
             for byte in content
                 .iter()
                 .take(content.len() - 1)
-                .skip(prefix_len)
+                .skip(initial_bytes)
                 .take(trickled_bytes as usize)
             {
                 stream.write_all(&[*byte]).await?;
@@ -197,8 +197,10 @@ impl Intruder {
             }
             anyhow::Ok(())
         };
-        self.report.aborted_uploads +=
-            usize::from(matches!(timeout(TIMEOUT, request).await, Ok(Ok(()))));
+        self.report.aborted_uploads += usize::from(matches!(
+            timeout(REQUEST_TIMEOUT, request).await,
+            Ok(Ok(()))
+        ));
         self.journal.add(Record {
             client: self.client_id,
             endpoint: "a broken connection".to_owned(),
@@ -210,7 +212,7 @@ impl Intruder {
             },
             start_us,
             end_us: self.journal.now_us(),
-            outcome: Outcome::Failed("aborted".to_owned()),
+            outcome: Outcome::Failed("the client aborted the upload".to_owned()),
         });
     }
 }

@@ -6,7 +6,8 @@
 //!   have followed that PUT.
 //! - A key must not be listed if its DELETE was acknowledged, and no PUT can have followed that
 //!   DELETE.
-//! - A listed version must have been stored under that key, and not definitely replaced before the
+//! - A listed version must have been stored under that key, and must not have been definitely
+//!   replaced before the
 //!   listing started.
 //!
 //! Concurrent operations, and those with an unknown outcome, allow either result.
@@ -40,8 +41,9 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
                 problems.push((format!("{key} is listed twice"), listing.clone()));
             }
         }
-        let is_in_bucket = |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
-        let written_keys = writes_by_key.keys().copied().filter(is_in_bucket);
+        let is_in_listed_bucket =
+            |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
+        let written_keys = writes_by_key.keys().copied().filter(is_in_listed_bucket);
         let keys: BTreeSet<&str> = written_keys
             .chain(listed_versions.keys().copied())
             .collect();
@@ -92,10 +94,10 @@ fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
 
 /// Returns an error description if a listed version should not have been listed.
 fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value) -> Option<String> {
-    let is_match = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed_version);
+    let stores_listed_version = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed_version);
     let Some(put) = writes
         .iter()
-        .find(is_match)
+        .find(stores_listed_version)
         .filter(|put| put.start_us <= listing.end_us)
     else {
         return Some("is listed with a version that was never stored under this key".to_owned());

@@ -1,9 +1,9 @@
 //! Checks that granting or revoking a permission takes effect on all gateways as soon as the change
 //! is acknowledged (I12).
 //!
-//! A request is checked against every permission state that it may have seen. These are the last
-//! state acknowledged before the request started, and any later state that was requested before the
-//! request ended.
+//! A request is checked against every permission state that it may have seen. Those states are the
+//! last one acknowledged before the request started, and any later state that was requested before
+//! the request ended.
 
 use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};

@@ -2,8 +2,8 @@
 //! conditional write and delete.
 //!
 //! The search walks the history in time order (just-in-time linearization, Lowe 2017; based on Wing
-//! and Gong 1993). Each search state is a possible register value, together with the pending
-//! operations that produced it.
+//! and Gong 1993). Each search state holds a possible register value, and the set of pending
+//! operations that were applied to reach that value.
 //!
 //! An operation with an unknown outcome stays pending forever, and need never take effect. Two
 //! rules limit the number of states that such operations create. First, a state is dropped if
@@ -12,8 +12,8 @@
 //! they started.
 //!
 //! With versioning, a write hides the previous version. Permanently removing the newest version
-//! exposes an earlier one, which may be any version that no other write definitely superseded. A
-//! delete marker is a version that reads as absent.
+//! exposes an earlier one, which may be any remaining version that no other remaining version
+//! definitely superseded. A delete marker is a version that reads as absent.
 //!
 //! Object contents are not checked here. The clients verify the bytes that they read, and record a
 //! version as observed only if those bytes match content that was stored.
@@ -119,8 +119,8 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .filter_map(|record| observed_value(record))
         .collect();
     // Treat acknowledged versions that may expire as observed, so that `merge_unobserved_versions`
-    // keeps them distinct. A read can then reveal that such a version was removed before it
-    // expired.
+    // keeps them distinct. The check can then detect that such a version disappeared before it was
+    // due to expire.
     let acknowledged_records = records
         .iter()
         .filter(|record| record.outcome == Outcome::Done);
@@ -247,7 +247,7 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
 fn apply(
     effect: Effect,
     register_value: Option<Value>,
-    underlying_versions: impl FnOnce(Value) -> Vec<Option<Value>>,
+    possible_newest_versions: impl FnOnce(Value) -> Vec<Option<Value>>,
 ) -> Vec<Option<Value>> {
     let visible_object = register_value.filter(|value| !value.is_marker());
     let condition_holds = |condition: Condition| match condition {
@@ -263,7 +263,7 @@ fn apply(
         Effect::Rejected { condition } => (!condition_holds(condition), register_value),
         Effect::Read(observed_value) => (observed_value == visible_object, register_value),
         Effect::Remove(value) if register_value == Some(value) => {
-            return underlying_versions(value);
+            return possible_newest_versions(value);
         }
         Effect::Remove(_) => (true, register_value),
     };
@@ -277,7 +277,7 @@ fn apply(
 /// Returns the versions that can be the newest after `removed_version` is removed. A remaining
 /// version V can be the newest unless another remaining version's write started after V's write had
 /// completed.
-fn underlying_versions(
+fn possible_newest_versions(
     operations: &[Operation<'_>],
     completed_ops: &BTreeSet<usize>,
     applied_ops: &BTreeSet<usize>,
@@ -356,14 +356,15 @@ fn reachable_states(
             let Some(operation) = operations.get(candidate_index) else {
                 continue;
             };
-            let is_enabled = operation.predecessor_index.is_none_or(|predecessor_index| {
-                search_state.applied_ops.contains(&predecessor_index)
-            });
-            if !is_enabled || search_state.applied_ops.contains(&candidate_index) {
+            let is_predecessor_applied =
+                operation.predecessor_index.is_none_or(|predecessor_index| {
+                    search_state.applied_ops.contains(&predecessor_index)
+                });
+            if !is_predecessor_applied || search_state.applied_ops.contains(&candidate_index) {
                 continue;
             }
-            let versions_below = |removed_version| {
-                underlying_versions(
+            let newest_versions_without = |removed_version| {
+                possible_newest_versions(
                     operations,
                     completed_ops,
                     &search_state.applied_ops,
@@ -373,7 +374,7 @@ fn reachable_states(
             for next_value in apply(
                 operation.effect,
                 search_state.register_value,
-                versions_below,
+                newest_versions_without,
             ) {
                 let mut next_applied_ops = search_state.applied_ops.clone();
                 next_applied_ops.insert(candidate_index);
@@ -397,7 +398,7 @@ fn reachable_states(
 /// same known-outcome operations, and a subset of its unknown-outcome operations.
 #[derive(Default)]
 struct VisitedStates {
-    unknown_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>>,
+    unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>>,
     count: usize,
 }
 
@@ -414,26 +415,26 @@ impl VisitedStates {
             .iter()
             .copied()
             .partition(has_known_outcome);
-        let unknown_sets = self
-            .unknown_sets_by_state
+        let unknown_op_sets = self
+            .unknown_op_sets_by_state
             .entry(SearchState {
                 register_value: search_state.register_value,
                 applied_ops: known_ops,
             })
             .or_default();
-        if unknown_sets
+        if unknown_op_sets
             .iter()
             .any(|other_set| other_set.is_subset(&unknown_ops))
         {
             return false;
         }
-        unknown_sets.push(unknown_ops);
+        unknown_op_sets.push(unknown_ops);
         self.count += 1;
         true
     }
 }
 
-/// Removes dominated states (see `VisitedStates`).
+/// Removes dominated states (see [`VisitedStates`]).
 fn remove_dominated_states(
     states: Vec<SearchState>,
     operations: &[Operation<'_>],
@@ -443,14 +444,14 @@ fn remove_dominated_states(
             .get(*op_index)
             .is_some_and(|operation| operation.has_known_outcome)
     };
-    let mut unknown_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
+    let mut unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
     for SearchState {
         register_value: value,
         applied_ops: all_applied_ops,
     } in states
     {
         let (known_ops, unknown_ops) = all_applied_ops.into_iter().partition(has_known_outcome);
-        unknown_sets_by_state
+        unknown_op_sets_by_state
             .entry(SearchState {
                 register_value: value,
                 applied_ops: known_ops,
@@ -464,22 +465,22 @@ fn remove_dominated_states(
             register_value: value,
             applied_ops: known_ops,
         },
-        mut unknown_sets,
-    ) in unknown_sets_by_state
+        mut unknown_op_sets,
+    ) in unknown_op_sets_by_state
     {
-        unknown_sets.sort_by_key(BTreeSet::len);
+        unknown_op_sets.sort_by_key(BTreeSet::len);
         let mut minimal_sets: Vec<BTreeSet<usize>> = Vec::new();
-        for unknown_set in unknown_sets {
+        for unknown_op_set in unknown_op_sets {
             if !minimal_sets
                 .iter()
-                .any(|other_set| other_set.is_subset(&unknown_set))
+                .any(|other_set| other_set.is_subset(&unknown_op_set))
             {
-                minimal_sets.push(unknown_set);
+                minimal_sets.push(unknown_op_set);
             }
         }
-        minimal_states.extend(minimal_sets.into_iter().map(|unknown_set| SearchState {
+        minimal_states.extend(minimal_sets.into_iter().map(|unknown_op_set| SearchState {
             register_value: value,
-            applied_ops: &known_ops | &unknown_set,
+            applied_ops: &known_ops | &unknown_op_set,
         }));
     }
     minimal_states

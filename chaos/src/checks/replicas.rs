@@ -27,7 +27,8 @@ const CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS: (Duration, u32) = (Duration::from_secs(
 #[derive(Clone, Debug, Default)]
 pub struct ElectionMonitor {
     leader_by_group_and_term: BTreeMap<(MetaGroupId, u64), u64>,
-    /// When all replicas were last voting, in µs. Also reset when a violation is reported.
+    /// When all replicas were last voting, in µs. Reporting a violation also sets it to the current
+    /// time.
     last_all_voting_us: u64,
     pub violations: Vec<Violation>,
 }
@@ -117,7 +118,7 @@ pub async fn compare(metadata: &Metadata, replica_count: usize) -> Vec<Violation
     let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
         let (started_at, mut attempts) = (Instant::now(), 0);
-        let problem = loop {
+        let problem_text = loop {
             let digests = metadata.digests(group).await;
             attempts += 1;
             match compare_digests(&digests, replica_count) {
@@ -136,7 +137,7 @@ pub async fn compare(metadata: &Metadata, replica_count: usize) -> Vec<Violation
                 None => sleep(POLL_INTERVAL).await,
             }
         };
-        violations.extend(problem.map(|text| Violation::new("I8", text)));
+        violations.extend(problem_text.map(|text| Violation::new("I8", text)));
     }
     violations
 }
@@ -155,7 +156,7 @@ fn compare_digests(
         digests.iter().map(|(_, _, digest)| *digest).collect();
     let mismatch_message = || {
         format!(
-            "the metadata replicas have diverged: {} different states at log index {log_indexes:?}",
+            "the metadata replicas have diverged: {} different table digests at log index {log_indexes:?}",
             distinct_digests.len()
         )
     };

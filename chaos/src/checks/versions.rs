@@ -2,8 +2,8 @@
 //! writes to its key.
 //!
 //! Each version is modelled as a register that is written once and deleted at most once
-//! ([`version_histories`]). Locked versions are never removed (I11). For version listings, as for
-//! key listings, only definite errors are reported.
+//! ([`version_histories`]). Locked versions are never removed (I11). Version listings are checked
+//! like key listings: only definite errors are reported.
 
 use crate::checks::Violation;
 use crate::checks::availability::FIRST_PROXIED_CLIENT;
@@ -93,11 +93,11 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
     }
     // Skip versions that were only written, since the linearizability check of their key already
     // covers them.
-    let is_non_write = |record: &Record| !matches!(record.action, Action::Put { .. });
-    let accessed_histories = histories
+    let is_read_or_removal = |record: &Record| !matches!(record.action, Action::Put { .. });
+    let histories_to_check = histories
         .into_iter()
-        .filter(|(_, records)| records.iter().any(is_non_write));
-    accessed_histories
+        .filter(|(_, records)| records.iter().any(is_read_or_removal));
+    histories_to_check
         .map(|((key, version), records)| (key, version, records))
         .collect()
 }
@@ -220,12 +220,12 @@ fn check_listed_versions(
             ));
         }
     }
-    // Skip delete markers that cannot be attributed to a request.
-    let attributed_entries: Vec<&&ListedVersion> = entries
+    // Skip delete markers whose version id is unknown because their DELETE got no response.
+    let identified_entries: Vec<&&ListedVersion> = entries
         .iter()
         .filter(|entry| entry.version != Value::default())
         .collect();
-    for (index, entry) in attributed_entries.iter().enumerate() {
+    for (index, entry) in identified_entries.iter().enumerate() {
         let version = entry.version;
         let Some(adding_write) = write_that_added(version)
             .filter(|adding_write| adding_write.start_us <= listing.end_us)
@@ -235,7 +235,7 @@ fn check_listed_versions(
         if is_removed(writes, version, listing) {
             return Some(format!("{version:?} is listed, but had been removed"));
         }
-        let later_entries = &attributed_entries[index + 1..];
+        let later_entries = &identified_entries[index + 1..];
         if later_entries
             .iter()
             .any(|other_entry| other_entry.version == version)
@@ -254,7 +254,7 @@ fn check_listed_versions(
                 newer_entry.version
             ));
         }
-        let supersedes = |write: &&&Record| {
+        let supersedes_entry = |write: &&&Record| {
             let is_certainly_retained = |version| !may_be_removed(writes, version, listing);
             write
                 .action
@@ -263,7 +263,7 @@ fn check_listed_versions(
                 && write.start_us > latest_effect_time(adding_write)
                 && latest_effect_time(write) < listing.start_us
         };
-        if entry.is_latest && writes.iter().any(|write| supersedes(&write)) {
+        if entry.is_latest && writes.iter().any(|write| supersedes_entry(&write)) {
             return Some(format!(
                 "{version:?} is listed as the latest, but had been superseded"
             ));

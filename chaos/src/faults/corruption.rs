@@ -22,20 +22,20 @@ const BLOCK_BYTES: usize = 4096;
 const MAX_LOST_BLOCKS: usize = 8;
 
 /// Returns a disk's segment files, sorted.
-fn segments(disk_dir: &Path) -> Result<Vec<PathBuf>> {
+fn list_segments(disk_dir: &Path) -> Result<Vec<PathBuf>> {
     let is_segment = |path: &PathBuf| {
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("segment-"))
     };
     let entries = std::fs::read_dir(disk_dir)
         .with_context(|| format!("failed to read {}", disk_dir.display()))?;
-    let mut segments: Vec<PathBuf> = entries
+    let mut segment_paths: Vec<PathBuf> = entries
         .flatten()
         .map(|entry| entry.path())
         .filter(is_segment)
         .collect();
-    segments.sort();
-    Ok(segments)
+    segment_paths.sort();
+    Ok(segment_paths)
 }
 
 fn open_segment(segment_path: &Path) -> Result<File> {
@@ -50,7 +50,7 @@ pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
         let len = file.metadata()?.len();
         anyhow::Ok((file, len))
     };
-    let segments = segments(disk_dir)?
+    let segments = list_segments(disk_dir)?
         .into_iter()
         .map(open_with_len)
         .collect::<Result<Vec<_>>>()?;
@@ -86,7 +86,7 @@ impl DiskSnapshot {
     pub fn take(disk_dir: &Path) -> Result<Self> {
         let read_segment = |path: PathBuf| Ok((path.clone(), std::fs::read(path)?));
         Ok(Self(
-            segments(disk_dir)?
+            list_segments(disk_dir)?
                 .into_iter()
                 .map(read_segment)
                 .collect::<Result<_>>()?,
@@ -129,7 +129,9 @@ impl DiskSnapshot {
             file.write_all_at(old_block, (block_index * BLOCK_BYTES) as u64)?;
         }
         if lost_blocks.is_empty() {
-            bail!("cannot lose writes: nothing was written to the disk since the snapshot");
+            bail!(
+                "cannot simulate lost writes: nothing was written to the disk since the snapshot"
+            );
         }
         Ok(format!(
             "reverted {} of {} written blocks",

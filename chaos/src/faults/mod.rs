@@ -35,12 +35,11 @@ const THROTTLE_DUTY_CYCLE: (Duration, Duration) =
 /// Number of attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
 /// A gateway is made to crash the Nth time that it reaches its crash point, where N is random and
-/// at most this value. This lets the crash hit any of a stripe's 14 shards, which are sent one by
-/// one.
+/// at most this value. The crash can thus occur while any of a stripe's 14 shards is being sent.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
-/// How long a fault waits for a small cluster to recover from the previous one.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum time to wait for a small cluster to recover from one fault before injecting the next.
+const SMALL_CLUSTER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Record of a fault injection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -73,8 +72,8 @@ enum UndoAction {
 /// Injects the planned faults, and returns when the last one has ended. Their start offsets are
 /// relative to the time of this call.
 ///
-/// Two in three faults planned for a metadata replica are redirected to a current leader. This
-/// stays within the fault budget, because no other replica has a fault at that time.
+/// Two in three faults planned for a metadata replica are redirected to a current leader. At most
+/// one replica is still faulty at a time, because the plan never overlaps two replica faults.
 pub async fn inject_faults(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -84,7 +83,7 @@ pub async fn inject_faults(
 ) -> Vec<InjectedFault> {
     let started_at = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
-    let (is_small, turn) = (is_small(metadata.map().nodes.len()), &Mutex::new(()));
+    let (is_small, shard_fault_mutex) = (is_small(metadata.map().nodes.len()), &Mutex::new(()));
     let injection_futures = planned_faults
         .into_iter()
         .enumerate()
@@ -100,23 +99,23 @@ pub async fn inject_faults(
                         .await
                         .unwrap_or(fault.victim);
                 }
-                let needs_turn = is_small && fault.kind.affects_shards();
-                let _turn = if needs_turn {
-                    Some(turn.lock().await)
+                let must_run_alone = is_small && fault.kind.affects_shards();
+                let _shard_fault_guard = if must_run_alone {
+                    Some(shard_fault_mutex.lock().await)
                 } else {
                     None
                 };
-                let is_ready = !needs_turn || await_node_tolerance(metadata).await;
+                let is_ready = !must_run_alone || wait_for_node_tolerance(metadata).await;
                 let start_us = journal.now_us();
                 let start_result = match fault.kind {
                     _ if !is_ready => Err(anyhow!(
                         "skipped: some stripes cannot tolerate a node failure yet"
                     )),
-                    FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
+                    FaultKind::WipeMeta if !can_wipe_replica(metadata).await => Err(anyhow!(
                         "skipped: wiping this replica would leave a metadata group without a majority, because \
                      another replica is not a voter yet"
                     )),
-                    FaultKind::WipeNode if !is_small && !can_lose_shards(metadata).await => Err(anyhow!(
+                    FaultKind::WipeNode if !is_small && !all_stripes_survive_node_losses(metadata).await => Err(anyhow!(
                         "skipped: a stripe that was written while many nodes were down could not \
                          tolerate two node failures"
                     )),
@@ -153,16 +152,16 @@ pub async fn inject_faults(
 }
 
 /// Whether every metadata group keeps its majority if one replica loses its data.
-async fn can_lose_replica_store(metadata: &Metadata) -> bool {
+async fn can_wipe_replica(metadata: &Metadata) -> bool {
     metadata
         .status()
         .await
         .is_ok_and(|status| status.tolerated_failures() >= Some(1))
 }
 
-/// Waits until the health model allows the loss of a node, and returns whether it does.
-async fn await_node_tolerance(metadata: &Metadata) -> bool {
-    let deadline = Instant::now() + SPREAD_TIMEOUT;
+/// Waits until the health model reports that a node failure is tolerable. Returns false on timeout.
+async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
+    let deadline = Instant::now() + SMALL_CLUSTER_RECOVERY_TIMEOUT;
     while Instant::now() < deadline {
         if let Ok(health) = Health::collect(metadata, TimeBudget::for_check()).await
             && health.stripes.is_complete
@@ -178,7 +177,7 @@ async fn await_node_tolerance(metadata: &Metadata) -> bool {
 }
 
 /// Whether every stripe can survive the largest number of node losses that a fault plan may cause.
-async fn can_lose_shards(metadata: &Metadata) -> bool {
+async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
     let rows_result = all_stripes(metadata).await;
     rows_result.is_ok_and(|rows| {
         rows.iter()
@@ -392,7 +391,7 @@ fn start_partition(
         ),
     };
     let peer_names = if peers.len() + 1 == cluster.process_names.len() {
-        "all".to_owned()
+        "all other processes".to_owned()
     } else {
         peers.join(" ")
     };
@@ -489,7 +488,7 @@ mod tests {
             map.disks.insert(DiskId(number), disk);
         }
         map.groups = plan(&map, 1);
-        let survives_on_node_count = |node_count: u32| {
+        let survives_when_spread_over = |node_count: u32| {
             let placements = ShardIndex::all().zip((1..=node_count).cycle());
             let overrides = placements
                 .map(|(index, node)| Override {
@@ -515,8 +514,10 @@ mod tests {
             survives_node_losses(&map, &row)
         };
         assert!(
-            survives_on_node_count(14) && survives_on_node_count(10) && survives_on_node_count(7)
+            survives_when_spread_over(14)
+                && survives_when_spread_over(10)
+                && survives_when_spread_over(7)
         );
-        assert!(!survives_on_node_count(6) && !survives_on_node_count(5));
+        assert!(!survives_when_spread_over(6) && !survives_when_spread_over(5));
     }
 }

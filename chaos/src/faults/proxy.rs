@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 /// Maximum size of a forwarded chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Each chunk has a 1 in N chance of each kind of fault. The three values of N are for a delay, a
+/// Each chunk has a 1 in N chance of each kind of fault. This tuple holds N for a delay, a
 /// dropped connection, and a bit flip (in requests only).
 const CHUNKS_PER_FAULT: (u32, u32, u32) = (40, 400, 200);
 /// A delayed chunk is held back for a random time in this range.

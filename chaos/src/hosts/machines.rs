@@ -1,5 +1,6 @@
-//! Hosts in network namespaces, whose processes start from configuration files and are restarted by
-//! nobody. The first three each run a metadata replica, a node and a gateway; the others a node.
+//! Simulates hosts with network namespaces. Their processes start from configuration files, and no
+//! supervisor restarts them. The first three hosts each run a metadata replica, a node and a
+//! gateway. The other hosts run only a node.
 
 use crate::cluster::KEYS;
 use crate::net::Network;
@@ -14,7 +15,7 @@ use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, wr
 use tenfour_daemon::files::write_private_text;
 use tokio::process::{Child, Command};
 
-/// Number of hosts at the start, and after growing.
+/// Number of hosts before (`INITIAL_HOSTS`) and after (`ALL_HOSTS`) the cluster is expanded.
 pub(super) const INITIAL_HOSTS: u32 = 3;
 pub(super) const ALL_HOSTS: u32 = 5;
 const DISKS_PER_HOST: u32 = 2;
@@ -23,7 +24,7 @@ pub(super) struct Machines {
     program: PathBuf,
     dir: PathBuf,
     addresses: BTreeMap<u32, Ipv4Addr>,
-    /// The running processes of each host, which are killed on drop.
+    /// The running processes of each host. They are killed on drop.
     processes: BTreeMap<u32, Vec<Child>>,
 }
 
@@ -47,11 +48,11 @@ impl Machines {
             secret_key: KEYS.1.to_owned(),
         };
         write_private(&dir.join("credentials"), &credentials)?;
-        write_private_text(&dir.join("cluster.toml"), &machines.cluster_section())?;
+        write_private_text(&dir.join("cluster.toml"), &machines.cluster_section_toml())?;
         Ok(machines)
     }
 
-    pub(super) fn section(&self) -> Result<ClusterSection> {
+    pub(super) fn read_cluster_section(&self) -> Result<ClusterSection> {
         Ok(config::read::<CommonConfig>(&self.dir.join("cluster.toml"))?.cluster)
     }
 
@@ -72,7 +73,7 @@ impl Machines {
         fs::create_dir_all(self.dir.join(&name))?;
         for role in roles {
             let config_file = self.dir.join(format!("{name}-{role}.toml"));
-            write_private_text(&config_file, &self.config(host, role, is_first_boot))?;
+            write_private_text(&config_file, &self.config_toml(host, role, is_first_boot))?;
             let log = File::options()
                 .create(true)
                 .append(true)
@@ -108,27 +109,27 @@ impl Machines {
         Ok(fs::remove_dir_all(self.dir.join(host_name(host)))?)
     }
 
-    fn cluster_section(&self) -> String {
-        let replicas: Vec<String> = (1..=INITIAL_HOSTS)
+    fn cluster_section_toml(&self) -> String {
+        let replica_addresses: Vec<String> = (1..=INITIAL_HOSTS)
             .map(|host| format!("'{}:9101'", self.addresses[&host]))
             .collect();
         format!(
             "[cluster]\nid = '{}'\nkey_file = '{}/cluster.key'\nmetadata = [{}]\n",
             "53".repeat(16),
             self.dir.display(),
-            replicas.join(", ")
+            replica_addresses.join(", ")
         )
     }
 
-    fn config(&self, host: u32, role: &str, is_first_boot: bool) -> String {
-        let (address, root) = (self.addresses[&host], self.dir.display());
-        let dir = format!("{root}/{}", host_name(host));
+    fn config_toml(&self, host: u32, role: &str, is_first_boot: bool) -> String {
+        let (address, root_dir) = (self.addresses[&host], self.dir.display());
+        let dir = format!("{root_dir}/{}", host_name(host));
         let mut lines = Vec::new();
         match role {
             "meta" => {
                 lines.push(format!(
                     "id = {host}\nlisten = '{address}:9101'\nfolder = '{dir}/meta'\nbootstrap = {}\n\
-                     replace_lost = true\ncredentials_file = '{root}/credentials'\n[peers]",
+                     replace_lost = true\ncredentials_file = '{root_dir}/credentials'\n[peers]",
                     host == 1 && is_first_boot
                 ));
                 lines.extend(
@@ -154,7 +155,7 @@ impl Machines {
                  pool = '64MiB'\ncache = 0\ncodec = 'cpu'"
             )),
         }
-        lines.push(self.cluster_section());
+        lines.push(self.cluster_section_toml());
         lines.join("\n")
     }
 }

@@ -1,8 +1,9 @@
-//! `tenfour-chaos hosts`: a cluster of three hosts survives the loss of any one, and grows to five.
+//! `tenfour-chaos hosts`: checks that a three-host cluster survives the loss of any one host, and
+//! can be expanded to five hosts.
 //!
 //! A client stores new objects throughout. Each host is killed in turn, and one is wiped as well.
-//! While it is down, every acknowledged object has to read back and new PUTs have to succeed. The
-//! next host is killed as soon as the health model allows it.
+//! While a host is down, every acknowledged object must be readable and new PUTs must succeed. The
+//! next host is killed as soon as the health model reports that another node failure is tolerable.
 
 mod machines;
 
@@ -26,10 +27,11 @@ use tenfour_report::verdict::{State, Verdict};
 use tenfour_types::{NodeId, Shape};
 use tokio::time::{Instant, sleep};
 
-/// The sizes of the objects, in turn. One in `LARGE_INTERVAL` spans two stripes instead.
-const SIZES: [u64; 6] = [1, 4096, 20_000, 100_000, 300_000, 1 << 20];
-const LARGE_INTERVAL: u64 = 100;
-const LARGE_BYTES: u64 = 9 << 20;
+/// Object sizes, used in rotation. One object in every `LARGE_OBJECT_INTERVAL` has
+/// `LARGE_OBJECT_BYTES` instead, and spans two stripes.
+const OBJECT_SIZES: [u64; 6] = [1, 4096, 20_000, 100_000, 300_000, 1 << 20];
+const LARGE_OBJECT_INTERVAL: u64 = 100;
+const LARGE_OBJECT_BYTES: u64 = 9 << 20;
 /// Number of PUTs that have to succeed in each phase.
 const PUTS_PER_PHASE: usize = 12;
 const PUT_PAUSE: Duration = Duration::from_millis(150);
@@ -45,8 +47,8 @@ pub struct HostsArguments {
     tenfour: Option<PathBuf>,
 }
 
-/// Runs the test, and returns the number of violations. Without namespaces it is skipped, unless
-/// `CI` is set.
+/// Runs the test, and returns the number of violations. If namespaces are unavailable, the test is
+/// skipped, or fails if `CI` is set.
 pub async fn run(
     arguments: HostsArguments,
     namespace_error: Option<anyhow::Error>,
@@ -58,7 +60,7 @@ pub async fn run(
     }
     let dir = tempfile::tempdir()?;
     let machines = Machines::create(resolve_binary(arguments.tenfour.as_deref())?, dir.path())?;
-    let Err(error) = run_on(machines).await else {
+    let Err(error) = run_scenario(machines).await else {
         return Ok(0);
     };
     println!("FAILED: {error:#}");
@@ -66,19 +68,19 @@ pub async fn run(
     Ok(1)
 }
 
-async fn run_on(mut machines: Machines) -> Result<()> {
+async fn run_scenario(mut machines: Machines) -> Result<()> {
     (1..=INITIAL_HOSTS).try_for_each(|host| machines.boot(host))?;
-    let metadata = connect_within(&machines.section()?, RECOVERY_TIMEOUT).await?;
+    let metadata = connect_within(&machines.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
     wait_for_nodes(&metadata, INITIAL_HOSTS).await?;
     metadata
         .cluster_command(ClusterCommand::BuildGroups { count: None })
         .await??;
-    let load = Load {
+    let load = Workload {
         clients: (1..=INITIAL_HOSTS)
             .map(|host| Ok((host, machines.client(host)?)))
             .collect::<Result<_>>()?,
-        dead_host: Cell::new(None),
-        acknowledged: RefCell::default(),
+        last_killed_host: Cell::new(None),
+        acknowledged_objects: RefCell::default(),
     };
     retry(RECOVERY_TIMEOUT, async || {
         Ok(load.client(0).create_bucket().await?)
@@ -93,7 +95,7 @@ async fn run_on(mut machines: Machines) -> Result<()> {
 async fn lose_hosts_and_grow(
     machines: &mut Machines,
     metadata: &Metadata,
-    load: &Load,
+    load: &Workload,
 ) -> Result<()> {
     load.check("three hosts").await?;
     // The wiped host is not the last to be killed, so its rebuilt shards are read too.
@@ -101,15 +103,15 @@ async fn lose_hosts_and_grow(
         kill_and_check(machines, metadata, load, host).await?;
         if host == WIPED_HOST {
             machines.wipe(host)?;
-            println!("host {host} is wiped");
+            println!("wiped host {host}");
         }
         machines.boot(host)?;
     }
     wait_until_ok(metadata).await?;
-    let shapes = count_shapes(metadata).await?;
+    let stripe_counts_by_shape = count_stripes_by_shape(metadata).await?;
     ensure!(
-        shapes.keys().max().copied() == Shape::new(8),
-        "expected 8+4 as the widest stripe shape on three hosts, but found {shapes:?}"
+        stripe_counts_by_shape.keys().max().copied() == Shape::new(8),
+        "expected 8+4 as the widest stripe shape on three hosts, but found {stripe_counts_by_shape:?}"
     );
 
     let new_hosts = INITIAL_HOSTS + 1..=ALL_HOSTS;
@@ -118,10 +120,10 @@ async fn lose_hosts_and_grow(
     node_actions::add(metadata, new_hosts.map(NodeId).collect()).await?;
     load.check("growing to five hosts").await?;
     kill_and_check(machines, metadata, load, 1).await?;
-    let shapes = count_shapes(metadata).await?;
-    println!("stripes by shape: {shapes:?}");
+    let stripe_counts_by_shape = count_stripes_by_shape(metadata).await?;
+    println!("stripes by shape: {stripe_counts_by_shape:?}");
     ensure!(
-        shapes.contains_key(&Shape::FULL),
+        stripe_counts_by_shape.contains_key(&Shape::FULL),
         "expected 10+4 stripes on five hosts, but none was stored"
     );
     Ok(())
@@ -130,48 +132,48 @@ async fn lose_hosts_and_grow(
 async fn kill_and_check(
     machines: &mut Machines,
     metadata: &Metadata,
-    load: &Load,
+    load: &Workload,
     host: u32,
 ) -> Result<()> {
     println!("{}", wait_until_ok(metadata).await?);
-    load.dead_host.set(Some(host));
+    load.last_killed_host.set(Some(host));
     machines.kill(host).await?;
     load.check(&format!("host {host} is dead")).await
 }
 
 /// Waits until nothing is left to repair or move, and returns the summary of the cluster's health.
 async fn wait_until_ok(metadata: &Metadata) -> Result<String> {
-    let check = async || {
+    let check_health = async || {
         let health = Health::collect(metadata, TimeBudget::for_check()).await?;
         let (verdict, map) = (Verdict::new(&health), &health.status.map);
-        let is_settled = map.slots_moving() + pending_slots(map) == 0;
-        let survives_a_node = health
+        let is_rebalanced = map.slots_moving() + pending_slots(map) == 0;
+        let tolerates_node_failure = health
             .tolerance
             .is_some_and(|tolerance| tolerance.nodes > 0);
         ensure!(
-            verdict.state == State::Ok && is_settled && survives_a_node,
+            verdict.state == State::Ok && is_rebalanced && tolerates_node_failure,
             "{verdict:?}"
         );
         Ok(verdict.summary)
     };
-    retry(REPAIR_TIMEOUT, check)
+    retry(REPAIR_TIMEOUT, check_health)
         .await
         .context("the cluster did not recover")
 }
 
 async fn wait_for_nodes(metadata: &Metadata, count: u32) -> Result<()> {
     retry(RECOVERY_TIMEOUT, async || {
-        let registered = metadata.refresh_map().await?.nodes.len();
+        let registered_count = metadata.refresh_map().await?.nodes.len();
         ensure!(
-            registered == count as usize,
-            "{registered} of {count} nodes have registered"
+            registered_count == count as usize,
+            "{registered_count} of {count} nodes have registered"
         );
         Ok(())
     })
     .await
 }
 
-async fn count_shapes(metadata: &Metadata) -> Result<BTreeMap<Shape, usize>> {
+async fn count_stripes_by_shape(metadata: &Metadata) -> Result<BTreeMap<Shape, usize>> {
     let mut counts = BTreeMap::new();
     for row in all_stripes(metadata).await? {
         *counts.entry(row.shape()).or_default() += 1;
@@ -189,22 +191,22 @@ async fn retry<T>(timeout: Duration, attempt: impl AsyncFn() -> Result<T>) -> Re
     }
 }
 
-/// The client, and what it was promised.
-struct Load {
-    /// One for the gateway of each host.
+/// The S3 clients, and the objects whose PUTs were acknowledged.
+struct Workload {
+    /// One client for each host's gateway, by host number.
     clients: BTreeMap<u32, S3>,
     /// The host that was killed last. Its gateway is not used.
-    dead_host: Cell<Option<u32>>,
-    acknowledged: RefCell<Vec<(String, Pattern)>>,
+    last_killed_host: Cell<Option<u32>>,
+    acknowledged_objects: RefCell<Vec<(String, Pattern)>>,
 }
 
-impl Load {
-    /// Returns the client for a live gateway, in turn.
+impl Workload {
+    /// Returns the client of a live gateway, chosen round-robin by `number`.
     fn client(&self, number: u64) -> &S3 {
         let live_clients = self
             .clients
             .iter()
-            .filter(|(host, _)| Some(**host) != self.dead_host.get());
+            .filter(|(host, _)| Some(**host) != self.last_killed_host.get());
         let live_clients: Vec<&S3> = live_clients.map(|(_, client)| client).collect();
         live_clients[number as usize % live_clients.len()]
     }
@@ -212,9 +214,9 @@ impl Load {
     /// Stores objects until one cannot be stored. A PUT is retried, since its gateway may just have
     /// been killed.
     async fn store_forever(&self) -> Result<()> {
-        for (number, size) in (0..).zip(SIZES.into_iter().cycle()) {
-            let size = if number % LARGE_INTERVAL == 0 {
-                LARGE_BYTES
+        for (number, size) in (0..).zip(OBJECT_SIZES.into_iter().cycle()) {
+            let size = if number % LARGE_OBJECT_INTERVAL == 0 {
+                LARGE_OBJECT_BYTES
             } else {
                 size
             };
@@ -223,7 +225,7 @@ impl Load {
             retry(RECOVERY_TIMEOUT, put)
                 .await
                 .with_context(|| format!("failed to store {key}"))?;
-            self.acknowledged.borrow_mut().push((key, body));
+            self.acknowledged_objects.borrow_mut().push((key, body));
             sleep(PUT_PAUSE).await;
         }
         bail!("the writer ran out of object numbers")
@@ -231,17 +233,17 @@ impl Load {
 
     /// Waits for further PUTs, and then reads every acknowledged object, without retries.
     async fn check(&self, phase: &str) -> Result<()> {
-        let goal = self.acknowledged.borrow().len() + PUTS_PER_PHASE;
-        while self.acknowledged.borrow().len() < goal {
+        let target_count = self.acknowledged_objects.borrow().len() + PUTS_PER_PHASE;
+        while self.acknowledged_objects.borrow().len() < target_count {
             sleep(POLL_INTERVAL).await;
         }
-        let objects = self.acknowledged.borrow().clone();
+        let objects = self.acknowledged_objects.borrow().clone();
         for (number, (key, body)) in (0..).zip(&objects) {
             let result = self.client(number).get_compare(key, body).await;
             result.with_context(|| format!("{phase}: failed to read {key}"))?;
         }
         println!(
-            "{phase}: PUTs succeed, and all {} objects read back",
+            "{phase}: PUTs succeed, and all {} objects are readable",
             objects.len()
         );
         Ok(())

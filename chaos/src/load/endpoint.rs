@@ -17,7 +17,7 @@ use tenfour_client::native::{
     Range, Retry, Stored,
 };
 
-/// The bucket that all operations use.
+/// The unversioned bucket of the main workload.
 pub const BUCKET: &str = "chaos";
 /// Maximum object size; an object of this size spans two stripes.
 pub const OBJECT_BYTES_MAX: u64 = 11 << 20;
@@ -237,26 +237,32 @@ impl Endpoint {
         self.verify_data(key, range, (&get_result.object, get_result.range), data)
     }
 
-    /// Reads the items with one `get_many`, and returns an outcome for each. An item that did not fit
-    /// in the buffer has none.
+    /// Reads the items with one `get_many`, and returns an outcome for each. The outcome is `None`
+    /// for an item that did not fit in the buffer.
     pub async fn get_many(&self, items: &[GetItem]) -> Vec<Option<Outcome>> {
-        let all_failed = |error: Error| vec![Some(Outcome::Failed(error.to_string())); items.len()];
+        let fail_all_items =
+            |error: Error| vec![Some(Outcome::Failed(error.to_string())); items.len()];
         let (buffer, result) = match self.client.buffer(OBJECT_BYTES_MAX as usize).await {
             Ok(buffer) => self.client.get_many(BUCKET, items, buffer).await,
-            Err(error) => return all_failed(error),
+            Err(error) => return fail_all_items(error),
         };
         let results = match result {
-            Ok(got) => got.items,
-            Err(error) => return all_failed(error),
+            Ok(fetched) => fetched.items,
+            Err(error) => return fail_all_items(error),
         };
         let buffer = buffer.as_deref().unwrap_or_default();
         let outcomes = items
             .iter()
             .zip(results)
             .map(|(item, result)| match result {
-                Ok(got) => {
-                    let data = buffer.get(got.span()).unwrap_or_default();
-                    Some(self.verify_data(&item.key, item.range, (&got.object, got.range), data))
+                Ok(fetched) => {
+                    let data = buffer.get(fetched.span()).unwrap_or_default();
+                    Some(self.verify_data(
+                        &item.key,
+                        item.range,
+                        (&fetched.object, fetched.range),
+                        data,
+                    ))
                 }
                 Err(error) if error.code() == Some(BUFFER_TOO_SMALL) => None,
                 Err(error) => Some(classify_read_error(&error)),
@@ -310,10 +316,10 @@ impl Endpoint {
         &self,
         key: &str,
         object: &ObjectInfo,
-        verify: impl Fn(Value) -> Result<(), String>,
+        verify_content: impl Fn(Value) -> Result<(), String>,
     ) -> Outcome {
         let value = self.versions.find(key, object.etag, object.size);
-        match value.and_then(|value| verify(value).map(|()| value)) {
+        match value.and_then(|value| verify_content(value).map(|()| value)) {
             Ok(value) => Outcome::Observed(Some(value)),
             Err(problem) => Outcome::Wrong(problem),
         }

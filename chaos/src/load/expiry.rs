@@ -40,8 +40,8 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Advances the cluster's time at each (shortened) midnight. The metadata leader advances it only
-/// twice a minute, which is too seldom for days this short.
+/// Advances the cluster's time at each (shortened) midnight. The metadata leader advances that time
+/// only twice a minute, which is too seldom for days this short.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
@@ -65,8 +65,8 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
 }
 
 /// Returns the expirations that may have happened, as records with an unknown outcome. An object
-/// may expire no earlier than one day after it was stored, or immediately if gateway clocks were
-/// wrong.
+/// may expire no earlier than one day after it was stored, or at any time after it was stored if
+/// the gateways' clocks were wrong.
 pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
     let min_age = if are_clocks_correct {
         DAY
@@ -88,7 +88,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     }
     // An object that was overwritten before its earliest expiry time cannot expire. That is true of
     // most objects, so omitting their expirations saves the checkers thousands of cases.
-    let is_replaced_by = |record: &Record, deadline_us: u64| {
+    let is_overwritten_before = |record: &Record, deadline_us: u64| {
         let mut key_writes = writes_by_key.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done
             && key_writes
@@ -96,7 +96,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     };
     let expirations = expiring_records.filter_map(|record| {
         let earliest_expiry_us = record.start_us.saturating_add(min_age_us);
-        if is_replaced_by(record, earliest_expiry_us) {
+        if is_overwritten_before(record, earliest_expiry_us) {
             return None;
         }
         let (action, outcome) = (

@@ -50,8 +50,8 @@ pub enum Action {
     Put {
         value: Value,
         condition: Condition,
-        /// Whether this is a multipart upload, in which case the record's interval covers only the
-        /// completion request.
+        /// Whether this is a multipart upload. If so, the record's start and end times are those of
+        /// the CompleteMultipartUpload request.
         parts: bool,
     },
     Delete,
@@ -72,8 +72,8 @@ pub enum Action {
         /// Whether to bypass governance-mode retention.
         bypass: bool,
     },
-    /// A possible expiration of this version by a lifecycle rule, which applies only if the version
-    /// is still the current object. This is not a client request.
+    /// A possible expiration of this version by a lifecycle rule. It applies only if the version is
+    /// still the current object. This is not a client request.
     Expire(Value),
     /// Grant the guest (a test user) access to its bucket.
     Allow,

@@ -1,5 +1,5 @@
-//! Permission workload. An admin client repeatedly revokes and restores a test user's (the guest's)
-//! access to its bucket, while the guest reads through every gateway.
+//! Permission workload. An admin client repeatedly revokes and restores the access of a test user
+//! (the guest) to the guest's own bucket. Meanwhile the guest reads through every gateway.
 //!
 //! A permission change with an unknown outcome may take effect much later, so the workload switches
 //! to a new guest after such a change.
@@ -40,7 +40,7 @@ pub async fn run(
     deadline: Instant,
 ) {
     // Number of the current guest; 0 until the first guest has been created.
-    let current_guest = AtomicU32::new(0);
+    let current_guest_number = AtomicU32::new(0);
     let guest_clients = (1..)
         .zip(&gateway_addresses)
         .map(|(gateway_number, address)| {
@@ -52,7 +52,7 @@ pub async fn run(
                 journal: &journal,
                 random,
             };
-            guest_client.run(&current_guest, deadline)
+            guest_client.run(&current_guest_number, deadline)
         });
     let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID) << 40);
     let admin = Admin {
@@ -61,7 +61,10 @@ pub async fn run(
         journal: &journal,
         random,
     };
-    tokio::join!(admin.run(&current_guest, deadline), join_all(guest_clients));
+    tokio::join!(
+        admin.run(&current_guest_number, deadline),
+        join_all(guest_clients)
+    );
 }
 
 fn guest_name(guest_number: u32) -> String {
@@ -77,12 +80,12 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    async fn run(mut self, current_guest: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_guest_number: &AtomicU32, deadline: Instant) {
         for guest_number in 1.. {
             let mut is_acknowledged = self.set_allowed(guest_number, true).await
                 && self.create_guest_bucket(guest_number).await;
             if is_acknowledged {
-                current_guest.store(guest_number, Ordering::Relaxed);
+                current_guest_number.store(guest_number, Ordering::Relaxed);
             }
             let mut is_allowed = true;
             while is_acknowledged && Instant::now() < deadline {
@@ -171,13 +174,13 @@ struct Guest<'a> {
 }
 
 impl Guest<'_> {
-    async fn run(mut self, current_guest: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_guest_number: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
             sleep(Duration::from_millis(
                 self.random.random_range(REQUEST_PAUSE_RANGE_MS),
             ))
             .await;
-            let guest_number = current_guest.load(Ordering::Relaxed);
+            let guest_number = current_guest_number.load(Ordering::Relaxed);
             if guest_number > 0 {
                 let uses_bundle = self.random.random_ratio(1, 3);
                 self.try_read(guest_name(guest_number), uses_bundle).await;

@@ -1,6 +1,6 @@
 //! Bucket policy workload. An admin client repeatedly changes which operations the bucket policy
-//! allows to a second user (the visitor), while the visitor attempts all operations through every
-//! gateway.
+//! allows to a second user (the visitor). Meanwhile the visitor attempts all operations through
+//! every gateway.
 //!
 //! A policy change with an unknown outcome may take effect much later, so the workload switches to
 //! a new bucket after such a change.
@@ -39,7 +39,7 @@ pub async fn run(
     deadline: Instant,
 ) {
     // Number of the current bucket; 0 until the first bucket has been created.
-    let current_bucket = AtomicU32::new(0);
+    let current_bucket_number = AtomicU32::new(0);
     let rng_for_client = |client_offset: u16| {
         StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + client_offset) << 40)
     };
@@ -52,7 +52,7 @@ pub async fn run(
                 journal: &journal,
                 random: rng_for_client(gateway_number),
             };
-            visitor.run(&current_bucket, deadline)
+            visitor.run(&current_bucket_number, deadline)
         });
     let admin = Admin {
         metadata,
@@ -61,7 +61,7 @@ pub async fn run(
         random: rng_for_client(0),
     };
     tokio::join!(
-        admin.run(&current_bucket, deadline),
+        admin.run(&current_bucket_number, deadline),
         join_all(visitor_clients)
     );
 }
@@ -142,7 +142,7 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    async fn run(mut self, current_bucket: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_bucket_number: &AtomicU32, deadline: Instant) {
         while !self.add_visitor().await {
             self.pause().await;
             if Instant::now() >= deadline {
@@ -153,7 +153,7 @@ impl Admin<'_> {
             let mut is_acknowledged =
                 self.create_bucket(bucket_number).await && self.change_policy(bucket_number).await;
             if is_acknowledged {
-                current_bucket.store(bucket_number, Ordering::Relaxed);
+                current_bucket_number.store(bucket_number, Ordering::Relaxed);
             }
             while is_acknowledged && Instant::now() < deadline {
                 self.pause().await;
@@ -267,7 +267,7 @@ struct Visitor<'a> {
 }
 
 impl Visitor<'_> {
-    async fn run(mut self, current_bucket: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_bucket_number: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
             sleep(Duration::from_millis(
                 self.random.random_range(REQUEST_PAUSE_RANGE_MS),
@@ -275,7 +275,7 @@ impl Visitor<'_> {
             .await;
             let operation =
                 VisitorOperation::ALL[self.random.random_range(0..VisitorOperation::ALL.len())];
-            let bucket_number = current_bucket.load(Ordering::Relaxed);
+            let bucket_number = current_bucket_number.load(Ordering::Relaxed);
             if let Some(s3) = s3_client(self.address, bucket_number, VISITOR_CREDENTIALS)
                 .filter(|_| bucket_number > 0)
             {

@@ -160,7 +160,7 @@ impl VersionedBucket {
         }
     }
 
-    /// Records the new version's id.
+    /// Records the version id in a write's response, and returns the write's outcome.
     fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
         match response
             .header(VERSION_ID_HEADER)
@@ -363,8 +363,9 @@ impl VersionedBucket {
         Ok((key, self.versions.find(key, etag, size)?))
     }
 
-    /// Fetches all pages of a listing. Each pair in `pagination_params` names an XML element of a
-    /// response, and the query parameter in which to send its value to get the next page.
+    /// Fetches all pages of a listing. Each pair in `pagination_params` is (XML element, query
+    /// parameter): the element's value in one response is sent as that parameter to get the next
+    /// page.
     async fn fetch_all_pages(
         &self,
         query: &[(&str, &str)],

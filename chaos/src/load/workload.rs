@@ -27,8 +27,8 @@ const WRITE_ONCE_KEY_COUNT: u32 = 8;
 const SMALL_BYTES: u64 = 4 << 10;
 /// Maximum body size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// An operation on a specific version picks from this many of the key's most recent versions with
-/// known ids. Older versions are read only at the end of the run.
+/// Operations by version id choose among this many of a key's most recent versions with known ids.
+/// Older versions are read only at the end of the run.
 const RECENT_VERSION_COUNT: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -91,7 +91,7 @@ pub struct Worker {
     random: StdRng,
     sequence: u32,
     last_seen_values: HashMap<String, Value>,
-    bytes_max: u64,
+    object_bytes_max: u64,
 }
 
 impl Worker {
@@ -104,13 +104,13 @@ impl Worker {
             random,
             sequence: 0,
             last_seen_values: HashMap::new(),
-            bytes_max: OBJECT_BYTES_MAX,
+            object_bytes_max: OBJECT_BYTES_MAX,
         }
     }
 
     /// Limits the size of bodies, including multipart uploads.
-    pub fn with_max_object_bytes(mut self, bytes_max: u64) -> Self {
-        self.bytes_max = bytes_max.clamp(OBJECT_BYTES_MIN + 1, OBJECT_BYTES_MAX);
+    pub fn with_max_object_bytes(mut self, object_bytes_max: u64) -> Self {
+        self.object_bytes_max = object_bytes_max.clamp(OBJECT_BYTES_MIN + 1, OBJECT_BYTES_MAX);
         self
     }
 
@@ -195,13 +195,13 @@ impl Worker {
             }
             83..94 => Action::Delete,
             94..98 => Action::List,
-            _ if self.bytes_max <= PART_BYTES as u64 + 1 => {
+            _ if self.object_bytes_max <= PART_BYTES as u64 + 1 => {
                 put_action(self.random_value(), Condition::None)
             }
             _ => {
                 let object_bytes = self
                     .random
-                    .random_range(PART_BYTES as u64 + 1..self.bytes_max);
+                    .random_range(PART_BYTES as u64 + 1..self.object_bytes_max);
                 Action::Put {
                     value: self.next_value(object_bytes),
                     condition: Condition::None,
@@ -291,7 +291,7 @@ impl Worker {
     fn put_version_action(&mut self, condition: Condition) -> Action {
         let object_bytes = self
             .random
-            .random_range(OBJECT_BYTES_MIN..VERSION_BYTES_MAX.min(self.bytes_max));
+            .random_range(OBJECT_BYTES_MIN..VERSION_BYTES_MAX.min(self.object_bytes_max));
         Action::Put {
             value: self.next_value(object_bytes),
             condition,
@@ -346,7 +346,7 @@ impl Worker {
         };
         let object_bytes = self
             .random
-            .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.bytes_max));
+            .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.object_bytes_max));
         self.next_value(object_bytes)
     }
 
@@ -355,8 +355,8 @@ impl Worker {
         Value::new(self.client_id, self.sequence, object_bytes)
     }
 
-    /// Returns a range within the value that the key was last seen to have.
-    fn random_range_of(&mut self, key: &str) -> Range {
+    /// Returns a random byte range within the object that this client last saw under `key`.
+    fn random_read_range(&mut self, key: &str) -> Range {
         let default_range = Range::From(0, Some(self.random.random_range(1..OBJECT_BYTES_MIN)));
         match self.last_seen_values.get(key) {
             Some(last_value) => {
@@ -373,7 +373,7 @@ impl Worker {
     /// Performs the action, records it in the journal, and returns its outcome.
     pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
         let mut start_us = self.journal.now_us();
-        let read_range = self.random_range_of(key);
+        let read_range = self.random_read_range(key);
         let journal = self.journal.clone();
         let endpoint = self.endpoint.clone();
         let operation_future = async {

@@ -36,13 +36,13 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-const CLUSTER_SIZE: (u32, u16) = (14, 2);
+const NODE_AND_GATEWAY_COUNTS: (u32, u16) = (14, 2);
 /// Duration of the load before and after the split.
 const LOAD_TIME_AROUND_SPLIT: Duration = Duration::from_secs(3);
 const SPLIT_TIMEOUT_BASE_AND_PER_OBJECT: (Duration, Duration) =
     (Duration::from_secs(300), Duration::from_micros(200));
-/// Interval between metadata backups. It is so long that no backup runs, because a backup would
-/// read all objects while the split is copying them.
+/// Interval between metadata backups. It is long enough that no backup runs during the test. A
+/// backup would read all objects while the split is copying them.
 const BACKUP_INTERVAL: &str = "12h";
 
 /// Options of `tenfour-chaos split`.
@@ -72,11 +72,11 @@ pub struct SplitArguments {
 /// Measurements and violations of a split run.
 struct SplitReport {
     progress: SplitProgress,
-    stats: ClientStats,
+    client_stats: ClientStats,
     /// Number of objects in each group.
     objects_by_group: BTreeMap<MetaGroupId, u64>,
     /// Disk usage of the largest replica directory at the end of the run.
-    disk_bytes: u64,
+    final_disk_bytes: u64,
     violations: Vec<Violation>,
 }
 
@@ -84,8 +84,8 @@ struct SplitReport {
 pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
         program: resolve_binary(arguments.tenfour.as_deref())?,
-        nodes: CLUSTER_SIZE.0,
-        gateways: CLUSTER_SIZE.1,
+        nodes: NODE_AND_GATEWAY_COUNTS.0,
+        gateways: NODE_AND_GATEWAY_COUNTS.1,
         is_isolated: false,
         cache: true,
         lifecycle_day: None,
@@ -218,7 +218,7 @@ async fn run_split(
         SplitProgress::watch(cluster, &metadata, journal, arguments.kill_leader, timeout).await;
     sleep(LOAD_TIME_AROUND_SPLIT).await;
     stop_sender.send_replace(true);
-    let stats = clients
+    let client_stats = clients
         .join_all()
         .await
         .into_iter()
@@ -226,7 +226,7 @@ async fn run_split(
     let progress = progress?;
     println!("  the split is complete; verifying the objects");
 
-    let request_violations = stats
+    let request_violations = client_stats
         .failures
         .iter()
         .map(|text| Violation::new("I7", format!("request never succeeded: {text}")));
@@ -247,9 +247,9 @@ async fn run_split(
     violations.extend(tokio::task::spawn_blocking(move || checks::check(&history)).await?);
     Ok(SplitReport {
         progress,
-        stats,
+        client_stats,
         objects_by_group,
-        disk_bytes: progress::largest_replica_bytes(cluster),
+        final_disk_bytes: progress::largest_replica_bytes(cluster),
         violations,
     })
 }
@@ -274,9 +274,9 @@ async fn request_split(cluster: &Cluster, binary_path: &Path) -> Result<()> {
 fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) {
     let SplitReport {
         progress,
-        stats,
+        client_stats,
         objects_by_group: object_counts,
-        disk_bytes,
+        final_disk_bytes,
         violations,
     } = report;
     let print_line = |label: &str, value: String| println!("{label:<44}{value:>16}");
@@ -291,15 +291,15 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
     });
     print_line("time to store the objects", format_seconds(fill_time));
     progress.phases.iter().for_each(|(phase, duration)| {
-        print_line(progress::phase_name(*phase), format_seconds(*duration));
+        print_line(progress::phase_label(*phase), format_seconds(*duration));
     });
     print_line("leaders killed", progress.leader_kills.len().to_string());
-    print_line("client requests", stats.requests.to_string());
-    print_line("  retries", stats.retry_count.to_string());
-    print_line("  failed", stats.failures.len().to_string());
+    print_line("client requests", client_stats.requests.to_string());
+    print_line("  retries", client_stats.retry_count.to_string());
+    print_line("  failed", client_stats.failures.len().to_string());
     print_line(
         "maximum latency, with retries",
-        format_seconds(stats.max_latency),
+        format_seconds(client_stats.max_latency),
     );
     print_line(
         "peak memory of a metadata replica",
@@ -311,7 +311,7 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
     );
     print_line(
         "final disk usage of a replica",
-        format!("{} MiB", disk_bytes >> 20),
+        format!("{} MiB", final_disk_bytes >> 20),
     );
     println!("\n{} violations", violations.len());
     for Violation {

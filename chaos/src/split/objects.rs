@@ -1,5 +1,5 @@
-//! Synthetic objects for filling a metadata group. Each object is empty, but takes as much metadata
-//! as a small object would, including a small object's share of a stripe's metadata entry.
+//! Synthetic objects for filling a metadata group. Each object is empty, but its metadata is padded
+//! to the size of a small object's, including that object's share of a stripe row.
 //!
 //! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
 //! if its key belongs to another metadata group.
@@ -166,8 +166,8 @@ impl SyntheticObjects {
         })
     }
 
-    /// Builds a command that lets the group discard its cached replies to the PUT commands of all
-    /// objects up to `number`.
+    /// Builds a watermark command. It lets the group discard the replies that it caches to
+    /// deduplicate retries, for the PUTs of all objects up to `number`.
     pub(super) fn watermark_command(&self, number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
             commands_below: FIRST_COMMAND_SEQUENCE + number + 1,

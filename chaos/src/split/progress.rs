@@ -35,7 +35,7 @@ pub(super) struct SplitProgress {
 }
 
 /// Returns the phase's label in the report.
-pub(super) fn phase_name(phase: SplitPhase) -> &'static str {
+pub(super) fn phase_label(phase: SplitPhase) -> &'static str {
     match phase {
         SplitPhase::Copying => "copied the metadata group",
         SplitPhase::Bootstrapping => "bootstrapped the new metadata group",
@@ -96,7 +96,7 @@ impl SplitProgress {
                 if let Some((last_phase, duration)) = self.phases.last() {
                     println!(
                         "  {} in {:.0} s",
-                        phase_name(*last_phase),
+                        phase_label(*last_phase),
                         duration.as_secs_f64()
                     );
                 }

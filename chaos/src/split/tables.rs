@@ -61,10 +61,10 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
     }
     // Start from the replica with the highest applied index. It has every acknowledged command,
     // because the leader applies a command before acknowledging it.
-    let source_index = (0..remaining_replica_dirs.len())
+    let source_position = (0..remaining_replica_dirs.len())
         .max_by_key(|index| applied_indexes.get(*index).copied())
         .context("the cluster has no metadata replicas")?;
-    let source_replica_dir = remaining_replica_dirs.swap_remove(source_index);
+    let source_replica_dir = remaining_replica_dirs.swap_remove(source_position);
 
     let (mut group, started_at, mut stored_count) =
         (IndexGroup::open(&source_replica_dir)?, Instant::now(), 0);

@@ -1,5 +1,5 @@
-//! Verifies the objects after a split: each must be in one of the two groups, and be counted,
-//! listed and readable there.
+//! Verifies the objects after a split. Each object must be in exactly one of the two groups, be
+//! included in that group's usage counter and listing, and be readable.
 
 use super::objects::{BUCKET, SyntheticObjects, etag, object_key};
 use crate::checks::Violation;
@@ -31,7 +31,7 @@ pub(super) async fn check(
     let listings_future = futures::future::try_join_all(
         groups
             .iter()
-            .map(|group| list_group(metadata, *group, objects)),
+            .map(|group| count_listed_objects(metadata, *group, objects)),
     );
     let (mut total_listed, mut objects_by_group, mut violations) = (0, BTreeMap::new(), Vec::new());
     for (group, (listed_count, misplaced_key)) in groups.iter().zip(listings_future.await?) {
@@ -69,7 +69,7 @@ pub(super) async fn check(
 ///
 /// This also detects duplicates: each key belongs to exactly one group, so a key that two groups
 /// list is misplaced in one of them.
-async fn list_group(
+async fn count_listed_objects(
     metadata: &Metadata,
     group: MetaGroupId,
     objects: &SyntheticObjects,

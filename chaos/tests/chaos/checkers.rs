@@ -55,7 +55,7 @@ fn put_with_unknown_outcome(number: u32, interval: (u64, u64)) -> Record {
 }
 
 fn unknown_outcome() -> Outcome {
-    Outcome::Unknown("no answer".to_owned())
+    Outcome::Unknown("no response".to_owned())
 }
 
 fn delete(interval: (u64, u64), outcome: Outcome) -> Record {
@@ -366,7 +366,7 @@ fn put_delete_marker(number: u32, interval: (u64, u64)) -> Record {
     )
 }
 
-fn remove(version: Value, interval: (u64, u64), outcome: Outcome) -> Record {
+fn remove_version(version: Value, interval: (u64, u64), outcome: Outcome) -> Record {
     record(
         "version/0",
         interval,
@@ -378,7 +378,7 @@ fn remove(version: Value, interval: (u64, u64), outcome: Outcome) -> Record {
     )
 }
 
-fn read(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
+fn get_latest_version(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
     record(
         "version/0",
         interval,
@@ -392,10 +392,14 @@ fn removing_latest_version_exposes_previous_version() {
     let base_history = [
         put_version(1, (0, 10)),
         put_version(2, (20, 30)),
-        remove(value(2), (40, 50), Outcome::Done),
+        remove_version(value(2), (40, 50), Outcome::Done),
     ];
     let history_with_read = |observed_version, interval| {
-        [&base_history[..], &[read(observed_version, interval)]].concat()
+        [
+            &base_history[..],
+            &[get_latest_version(observed_version, interval)],
+        ]
+        .concat()
     };
     assert_accepted(&history_with_read(Some(1), (60, 70)));
     assert_accepted(&history_with_read(Some(2), (45, 70)));
@@ -413,15 +417,24 @@ fn removing_latest_version_exposes_previous_version() {
         put_version(1, (0, 10)),
         put_version(2, (0, 10)),
         put_version(3, (20, 30)),
-        remove(value(3), (40, 50), Outcome::Done),
+        remove_version(value(3), (40, 50), Outcome::Done),
     ];
     for observed_version in [1, 2] {
-        assert_accepted(&[&history[..], &[read(Some(observed_version), (60, 70))]].concat());
+        assert_accepted(
+            &[
+                &history[..],
+                &[get_latest_version(Some(observed_version), (60, 70))],
+            ]
+            .concat(),
+        );
     }
     assert_caught(
         &[
             &history[..],
-            &[read(Some(1), (60, 70)), read(Some(2), (80, 90))],
+            &[
+                get_latest_version(Some(1), (60, 70)),
+                get_latest_version(Some(2), (80, 90)),
+            ],
         ]
         .concat(),
         "not linearizable at GET",
@@ -434,11 +447,11 @@ fn lost_delete_marker_is_caught() {
         put_version(1, (0, 10)),
         put_delete_marker(2, (20, 30)),
         put_version(3, (40, 50)),
-        remove(value(3), (60, 70), Outcome::Done),
+        remove_version(value(3), (60, 70), Outcome::Done),
     ];
-    assert_accepted(&[&base_history[..], &[read(None, (80, 90))]].concat());
+    assert_accepted(&[&base_history[..], &[get_latest_version(None, (80, 90))]].concat());
     assert_caught(
-        &[&base_history[..], &[read(Some(1), (80, 90))]].concat(),
+        &[&base_history[..], &[get_latest_version(Some(1), (80, 90))]].concat(),
         "not linearizable at GET",
     );
     let marker = Value::marker(1, 2);
@@ -458,8 +471,8 @@ fn lost_delete_marker_is_caught() {
     let marker_removed_history = [
         &base_history[..],
         &[
-            remove(marker, (80, 90), Outcome::Done),
-            read(Some(1), (100, 110)),
+            remove_version(marker, (80, 90), Outcome::Done),
+            get_latest_version(Some(1), (100, 110)),
         ],
     ];
     assert_accepted(&marker_removed_history.concat());
@@ -487,7 +500,7 @@ fn version_persists_until_removed() {
     );
     let history_with_removal = [
         &base_history[..],
-        &[remove(value(1), (60, 70), Outcome::Done)],
+        &[remove_version(value(1), (60, 70), Outcome::Done)],
     ]
     .concat();
     assert_accepted(&[&history_with_removal[..], &[get_version(None, (80, 90))]].concat());
@@ -497,7 +510,7 @@ fn version_persists_until_removed() {
     );
     let history_with_unknown_removal = [
         &base_history[..],
-        &[remove(value(1), (60, 70), unknown_outcome())],
+        &[remove_version(value(1), (60, 70), unknown_outcome())],
     ]
     .concat();
     assert_accepted(
@@ -579,7 +592,7 @@ fn version_listing_must_be_complete() {
         put_version(1, (0, 10)),
         put_delete_marker(2, (20, 30)),
         put_version(3, (40, 50)),
-        remove(value(1), (60, 70), Outcome::Done),
+        remove_version(value(1), (60, 70), Outcome::Done),
     ];
     let (marker, newest_version) = (Value::marker(1, 2), value(3));
     let history_with = |entries: &[(Value, bool)], interval| {
@@ -715,7 +728,7 @@ fn guest_is_served_only_while_allowed() {
     }
     assert_accepted(&history_with_request(
         (120, 130),
-        Outcome::Failed("away".to_owned()),
+        Outcome::Failed("unreachable".to_owned()),
     ));
 }
 
@@ -1019,7 +1032,7 @@ proptest! {
     #[test]
     fn read_of_overwritten_version_is_caught(clients in client_steps_strategy(), write_index in 0..1000usize) {
         let mut history = simulate_register(&clients);
-        let end = history.iter().map(|record| record.end_us).max().unwrap_or(0) + 10_000;
+        let history_end_us = history.iter().map(|record| record.end_us).max().unwrap_or(0) + 10_000;
         let acknowledged_writes = history.iter().filter(|record| record.action.is_write() && record.outcome == Outcome::Done);
         let Some(old_write) = acknowledged_writes.clone().nth(write_index % acknowledged_writes.count().max(1)).cloned() else { return Ok(()) };
         let stale_value = match old_write.action {
@@ -1027,14 +1040,14 @@ proptest! {
             _ => None,
         };
         // Append an acknowledged write, followed by a read of the old version.
-        history.push(put(90_000, (end, end + 1)));
+        history.push(put(90_000, (history_end_us, history_end_us + 1)));
         let has_unknown_delete = history.iter().any(|record| matches!(record.outcome, Outcome::Unknown(_)) && record.action == Action::Delete);
-        history.push(record("k", (end + 2, end + 3), Action::Get, Outcome::Observed(stale_value)));
+        history.push(record("k", (history_end_us + 2, history_end_us + 3), Action::Get, Outcome::Observed(stale_value)));
         let records: Vec<&Record> = history.iter().collect();
         let verdict = register::check(&records);
         // A DELETE with an unknown outcome may take effect now, which would explain an empty read.
-        let may_be_gone = stale_value.is_none() && has_unknown_delete;
-        prop_assert!(may_be_gone || matches!(verdict, Verdict::Violation(_)), "{verdict:?}");
+        let may_be_deleted = stale_value.is_none() && has_unknown_delete;
+        prop_assert!(may_be_deleted || matches!(verdict, Verdict::Violation(_)), "{verdict:?}");
     }
 }
 

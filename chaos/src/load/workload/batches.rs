@@ -1,5 +1,5 @@
-//! Batches in the workload. Each item enters the history as an operation of its own that lasts as long
-//! as its batch, so the checkers hold it to the same invariants as a single request.
+//! Batch requests of the workload. Each item is recorded as a separate operation with the batch's
+//! start and end times, so the checkers apply the same invariants as to a single request.
 
 use super::{COLD_KEY_COUNT, HOT_KEY_COUNT, OPERATION_TIMEOUT, WRITE_ONCE_KEY_COUNT, Worker};
 use crate::load::history::{Action, Condition, Outcome};
@@ -10,12 +10,13 @@ use tenfour_client::native::{GetItem, Range};
 use tokio::time::timeout;
 
 const BATCH_KEYS_MAX: usize = 6;
-/// Most values are small enough to be sent together, and a few need a PUT of their own.
-const VALUE_BYTES_MAX: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
+/// Each value gets one of these size limits at random. Most values are small enough to be sent
+/// together, and a few need a separate PUT.
+const VALUE_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
 const TIMEOUT_REASON: &str = "the batch timed out";
 
 impl Worker {
-    /// Chooses distinct keys, each with one of the prefixes, which come with their numbers of keys.
+    /// Chooses distinct random keys. Each entry of `prefixes` is (prefix, number of keys under it).
     fn choose_keys(&mut self, prefixes: &[(&str, u32)]) -> BTreeSet<String> {
         let count = self.random.random_range(2..=BATCH_KEYS_MAX);
         let choose_key = |_| {
@@ -34,7 +35,7 @@ impl Worker {
         let mut items = Vec::new();
         for key in self.choose_keys(&prefixes) {
             let range = if self.random.random_ratio(1, 4) {
-                self.random_range_of(&key)
+                self.random_read_range(&key)
             } else {
                 Range::All
             };
@@ -68,11 +69,11 @@ impl Worker {
                 (1, Some(last_value)) => Condition::Is(*last_value),
                 _ => Condition::None,
             };
-            let max_bytes = VALUE_BYTES_MAX[self.random.random_range(0..VALUE_BYTES_MAX.len())];
-            let bytes = self
+            let max_bytes = VALUE_SIZE_LIMITS[self.random.random_range(0..VALUE_SIZE_LIMITS.len())];
+            let object_bytes = self
                 .random
-                .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.bytes_max));
-            writes.push((key, self.next_value(bytes), condition));
+                .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.object_bytes_max));
+            writes.push((key, self.next_value(object_bytes), condition));
         }
         let start_us = self.journal.now_us();
         let outcomes = timeout(OPERATION_TIMEOUT, self.endpoint.put_many(&writes)).await;
