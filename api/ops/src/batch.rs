@@ -1,7 +1,8 @@
 //! Batched reads, shared by the native protocol's `GetMany` and HTTP's `?bundle`.
 //!
-//! The keys are looked up together, and each is then authorized by itself, against a configuration
-//! at least as new as its lookup. Every key gets the result that a single GET would get.
+//! The keys are looked up together. Each key is then authorized separately, against a configuration
+//! that is at least as new as the one that its lookup saw. Every key gets the result that a single
+//! GET would get.
 
 use crate::encryption::{ReadScope, unlock};
 use crate::reading::{self, must_hide_absence};
@@ -15,9 +16,10 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::ObjectKey;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 
-/// Number of keys that wait at the same time for a lookup of their own, or for a key service.
+/// Maximum number of concurrent opens that need a separate lookup or a call to a key service.
 const CONCURRENT_OPENS_MAX: usize = 32;
-/// Approximate amount of data that a batch fetches before it sends any, bytes.
+/// Approximate maximum size of a window: the objects that a batch fetches together before it sends
+/// them.
 const WINDOW_BYTES_MAX: u64 = 16 << 20;
 
 /// One read of a batch.
@@ -28,32 +30,35 @@ pub struct BatchRead {
     pub range: ReadRange,
 }
 
-/// The open object of one read, or the reason why it failed.
+/// The opened object, or the reason why the read failed.
 pub type OpenResult = Result<OpenObject, Rejection>;
 
-/// Authorizes and opens the reads, which must be of one requester and one bucket. An `Err` item, such
-/// as an invalid key, keeps its position and its error.
+/// Authorizes and opens the reads, which must all have the same requester and bucket. Returns one
+/// result per item. An `Err` item, such as an invalid key, is passed through unchanged.
 pub async fn open_many(
     backend: &dyn Backend,
     items: &[Result<BatchRead, Rejection>],
     customer_key: Option<&CustomerKey>,
 ) -> Vec<OpenResult> {
     let valid_reads = || items.iter().flatten();
-    let keys: Vec<_> = valid_reads().map(|read| (&read.key, read.range)).collect();
+    let keys_and_ranges: Vec<_> = valid_reads().map(|read| (&read.key, read.range)).collect();
     let first_read = valid_reads().next();
     let lookup = match first_read {
         Some(read) => {
             let authorizer = LookupAuthorizer(&read.access);
-            backend.look_up_many(&authorizer, &keys).await
+            backend.look_up_many(&authorizer, &keys_and_ranges).await
         }
         None => Ok(BatchLookup::skipped(backend.config(), 0)),
     };
     let BatchLookup { config, objects } = lookup.unwrap_or_else(|error| BatchLookup {
         config: backend.config(),
-        objects: keys.iter().map(|_| Some(Err(error.clone()))).collect(),
+        objects: keys_and_ranges
+            .iter()
+            .map(|_| Some(Err(error.clone())))
+            .collect(),
     });
     let mut objects = objects.into_iter();
-    let (mut results, mut slow_opens) = (Vec::with_capacity(items.len()), Vec::new());
+    let (mut results, mut deferred_opens) = (Vec::with_capacity(items.len()), Vec::new());
     for (position, item) in items.iter().enumerate() {
         let read = match item {
             Ok(read) => read,
@@ -62,8 +67,10 @@ pub async fn open_many(
                 continue;
             }
         };
-        let looked_up = objects.next().flatten();
-        let object = match looked_up.and_then(|result| authorize(backend, &config, read, result)) {
+        let lookup_result = objects.next().flatten();
+        let object = match lookup_result
+            .and_then(|result| authorize_lookup_result(backend, &config, read, result))
+        {
             Some(Err(error)) => {
                 results.push(Some(Err(error.into())));
                 continue;
@@ -78,21 +85,22 @@ pub async fn open_many(
             None => None,
         };
         results.push(None);
-        slow_opens.push(Box::pin(async move {
+        deferred_opens.push(Box::pin(async move {
             let result = open_and_unlock(backend, read, object, customer_key).await;
             (position, result.map_err(Rejection::from))
         }));
     }
-    let mut slow_opens = futures::stream::iter(slow_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
-    while let Some((position, result)) = slow_opens.next().await {
+    let mut deferred_opens =
+        futures::stream::iter(deferred_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
+    while let Some((position, result)) = deferred_opens.next().await {
         results[position] = Some(result);
     }
     results.into_iter().flatten().collect()
 }
 
-/// Decides whether the requester may learn the result of a lookup. Returns `None` if that takes a
-/// read of its own.
-fn authorize(
+/// Decides whether the requester may learn the result of a lookup. Returns `None` if the decision
+/// needs a separate lookup of this key.
+fn authorize_lookup_result(
     backend: &dyn Backend,
     config: &Config,
     BatchRead { access, key, .. }: &BatchRead,
@@ -103,7 +111,8 @@ fn authorize(
         Err(ReadError::NoSuchKey | ReadError::DeleteMarker { .. }) => None,
         // These errors say nothing about the object.
         Err(ReadError::Access(_) | ReadError::Metadata(_)) => return Some(result),
-        // The error reveals the object's size, and lacks the attributes that policies may need.
+        // Other errors may reveal the object's size, but do not carry the attributes that policies
+        // may need for the decision.
         Err(_) => return None,
     };
     let decision = if access.depends_on_object(config) {
@@ -134,28 +143,29 @@ async fn open_and_unlock(
     Ok(object)
 }
 
-/// Takes as many of the next objects as may be in memory together, and fetches their first data.
-/// Objects that turn out to be unreadable become errors. Returns an empty window at the end.
+/// Takes the next objects, up to `WINDOW_BYTES_MAX` but at least one, and prefetches the start of
+/// their data. An object whose prefetch fails is replaced by the error. Returns an empty list when
+/// no objects remain.
 pub async fn next_window(
     backend: &dyn Backend,
     objects: &mut std::vec::IntoIter<OpenResult>,
 ) -> Vec<OpenResult> {
     let mut window_bytes = 0;
     let fitting_objects = objects.as_slice().iter().take_while(|result| {
-        // Nodes send whole blocks.
+        // Add one checksum block per object, because nodes send whole blocks.
         window_bytes += result.as_ref().map_or(0, |object| {
             object.range.1 - object.range.0 + CRC_BLOCK_BYTES as u64
         });
         window_bytes <= WINDOW_BYTES_MAX
     });
-    let count = fitting_objects.count().max(1);
-    let mut window: Vec<OpenResult> = objects.take(count).collect();
+    let object_count = fitting_objects.count().max(1);
+    let mut window: Vec<OpenResult> = objects.take(object_count).collect();
     let bodies = window.iter_mut().flatten().map(|object| &mut object.body);
     let bodies: Vec<_> = bodies.collect();
-    let outcomes = backend.prefetch(bodies).await;
+    let prefetch_results = backend.prefetch(bodies).await;
     let open_results = window.iter_mut().filter(|result| result.is_ok());
-    for (result, outcome) in open_results.zip(outcomes) {
-        if let Err(error) = outcome {
+    for (result, prefetch_result) in open_results.zip(prefetch_results) {
+        if let Err(error) = prefetch_result {
             *result = Err(error.into());
         }
     }

@@ -19,8 +19,8 @@ use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 /// batches commands that arrive together.
 const CONCURRENT_ABORTS_MAX: usize = 64;
 
-/// Returns the user that owns an identity's buckets: the identity's own user if the identity has an
-/// owner id, and otherwise root. IAM users, for example, have no owner id.
+/// Returns the user that owns an identity's buckets: the user named by the identity's owner id, or
+/// root if it has no owner id. IAM users, for example, have no owner id.
 pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User, AccessError> {
     let owner_user = identity
         .owner
@@ -101,7 +101,7 @@ pub async fn create(
     }
 }
 
-/// Looks up the bucket in the latest configuration.
+/// Authorizes the request against the latest configuration, and returns its bucket.
 pub async fn find(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -146,7 +146,7 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
         state,
         ..
     } = find(backend, access_request).await?;
-    // Objects that have not arrived yet belong to the bucket too.
+    // A bucket with an import in progress is not empty: some objects may not have been copied yet.
     if backend
         .config()
         .bucket_settings(bucket_id)
@@ -155,8 +155,8 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
     {
         return Err(OpError::BucketNotEmpty);
     }
-    // Abort the uploads, unless an earlier attempt left the bucket closed. A closed bucket rejects
-    // commands until it is removed or reopened below.
+    // Abort the multipart uploads, unless an earlier DeleteBucket left the bucket closed. A closed
+    // bucket rejects commands until it is removed or reopened below.
     if state == BucketState::Open && !is_empty(backend, access_request, bucket_id).await? {
         ensure_no_objects(backend, access_request).await?;
         abort_uploads(backend, access_request).await?;
@@ -167,8 +167,8 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
     else {
         return Err(OpError::unexpected("CloseBucket"));
     };
-    let is_empty_result = is_empty(backend, access_request, bucket_id).await;
-    let was_found_empty = matches!(is_empty_result, Ok(true));
+    let emptiness_check = is_empty(backend, access_request, bucket_id).await;
+    let was_found_empty = matches!(emptiness_check, Ok(true));
     backend
         .commit_cluster_command(ClusterCommand::FinishCloseBucket {
             bucket: bucket_id,
@@ -176,7 +176,7 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
             is_empty: was_found_empty,
         })
         .await?;
-    if is_empty_result? {
+    if emptiness_check? {
         Ok(())
     } else {
         Err(OpError::BucketNotEmpty)
@@ -191,7 +191,7 @@ async fn ensure_no_objects(
         limit: 1,
         ..listing::PageRequest::default()
     };
-    let is_empty = match settings(backend, access_request).await?.versioning {
+    let has_no_objects = match settings(backend, access_request).await?.versioning {
         Versioning::Off => listing::list_page(backend, access_request, &first_entry_request)
             .await?
             .entries
@@ -201,7 +201,7 @@ async fn ensure_no_objects(
             .entries
             .is_empty(),
     };
-    if is_empty {
+    if has_no_objects {
         Ok(())
     } else {
         Err(OpError::BucketNotEmpty)

@@ -73,10 +73,10 @@ fn crc_bytes(kind: ChecksumKind, value: u64) -> Vec<u8> {
 /// Computes one kind of checksum.
 pub struct Hasher {
     kind: ChecksumKind,
-    state: State,
+    state: HasherState,
 }
 
-enum State {
+enum HasherState {
     Crc(Box<crc_fast::Digest>),
     Sha(Context),
 }
@@ -84,11 +84,11 @@ enum State {
 impl Hasher {
     pub fn new(kind: ChecksumKind) -> Self {
         let state = match crc_algorithm(kind) {
-            Some(algorithm) => State::Crc(Box::new(crc_fast::Digest::new(algorithm))),
+            Some(algorithm) => HasherState::Crc(Box::new(crc_fast::Digest::new(algorithm))),
             None if kind == ChecksumKind::Sha1 => {
-                State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY))
+                HasherState::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY))
             }
-            None => State::Sha(Context::new(&SHA256)),
+            None => HasherState::Sha(Context::new(&SHA256)),
         };
         Self { kind, state }
     }
@@ -99,15 +99,15 @@ impl Hasher {
 
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.state {
-            State::Crc(digest) => digest.update(bytes),
-            State::Sha(digest) => digest.update(bytes),
+            HasherState::Crc(digest) => digest.update(bytes),
+            HasherState::Sha(digest) => digest.update(bytes),
         }
     }
 
     pub fn finish(self) -> Checksum {
         let value = match self.state {
-            State::Crc(digest) => crc_bytes(self.kind, digest.finalize()),
-            State::Sha(digest) => digest.finish().as_ref().to_vec(),
+            HasherState::Crc(digest) => crc_bytes(self.kind, digest.finalize()),
+            HasherState::Sha(digest) => digest.finish().as_ref().to_vec(),
         };
         Checksum {
             kind: self.kind,
@@ -125,14 +125,14 @@ pub struct Hashers {
 
 impl Hashers {
     pub fn new(kinds: impl IntoIterator<Item = ChecksumKind>) -> Self {
-        let hasher_for = |kind| {
+        let kind_with_hasher = |kind| {
             (
                 kind,
                 (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)),
             )
         };
         Self {
-            hashers: kinds.into_iter().map(hasher_for).collect(),
+            hashers: kinds.into_iter().map(kind_with_hasher).collect(),
         }
     }
 
@@ -285,19 +285,19 @@ mod tests {
         fn part_crcs_combine_into_full_object_crc(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..200), 1..6)) {
             let object_data: Vec<u8> = parts.concat();
             for kind in KINDS.into_iter().filter(|&kind| is_combinable(kind)) {
-                let sums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
-                let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
-                prop_assert_eq!(from_parts(kind, true, &pairs), Some(compute_checksum(kind, &object_data)));
+                let part_checksums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
+                let sizes_and_checksums: Vec<_> = parts.iter().zip(&part_checksums).map(|(part, part_checksum)| (part.len() as u64, Some(part_checksum))).collect();
+                prop_assert_eq!(from_parts(kind, true, &sizes_and_checksums), Some(compute_checksum(kind, &object_data)));
             }
         }
 
         #[test]
         fn composite_checksum_is_checksum_of_part_checksums(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 1..6)) {
             for kind in KINDS {
-                let sums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
-                let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
-                let concatenated_checksums: Vec<u8> = sums.iter().flat_map(|sum| sum.value.clone()).collect();
-                let composite = from_parts(kind, false, &pairs).unwrap();
+                let part_checksums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
+                let sizes_and_checksums: Vec<_> = parts.iter().zip(&part_checksums).map(|(part, part_checksum)| (part.len() as u64, Some(part_checksum))).collect();
+                let concatenated_checksums: Vec<u8> = part_checksums.iter().flat_map(|part_checksum| part_checksum.value.clone()).collect();
+                let composite = from_parts(kind, false, &sizes_and_checksums).unwrap();
                 prop_assert_eq!(&composite.value, &compute_checksum(kind, &concatenated_checksums).value);
                 prop_assert_eq!(composite.parts, Some(parts.len() as u32));
             }

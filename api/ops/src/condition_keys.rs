@@ -11,7 +11,7 @@ use tenfour_outbound::percent::percent_decode;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Pairs of a header and the condition key that takes the header's value.
+/// Header names, each with the condition key that is set to the header's value.
 const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
     ("user-agent", "aws:UserAgent"),
     ("referer", "aws:Referer"),

@@ -91,21 +91,21 @@ pub enum PreconditionOutcome {
 impl Conditions {
     pub fn evaluate(&self, manifest: &Manifest) -> PreconditionOutcome {
         let modified_s = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
-        let matches_if_match = self
+        let if_match_result = self
             .if_match
             .as_ref()
             .map(|condition| condition.matches(manifest.etag));
-        let matches_if_none_match = self
+        let if_none_match_result = self
             .if_none_match
             .as_ref()
             .map(|condition| condition.matches(manifest.etag));
         let is_modified_after = |time_s: Option<i64>| time_s.map(|time_s| modified_s > time_s);
-        match (matches_if_match, is_modified_after(self.unmodified_since_s)) {
+        match (if_match_result, is_modified_after(self.unmodified_since_s)) {
             (Some(false), _) | (None, Some(true)) => return PreconditionOutcome::Failed,
             _ => {}
         }
         match (
-            matches_if_none_match,
+            if_none_match_result,
             is_modified_after(self.modified_since_s),
         ) {
             (Some(true), _) | (None, Some(false)) => PreconditionOutcome::NotModified,
@@ -138,9 +138,9 @@ mod tests {
     }
 
     fn evaluate(
-        matches_if_match: Option<bool>,
+        if_match_result: Option<bool>,
         unmodified_since: Option<i64>,
-        matches_if_none_match: Option<bool>,
+        if_none_match_result: Option<bool>,
         modified_since: Option<i64>,
     ) -> PreconditionOutcome {
         let etag_condition = |is_match: bool| {
@@ -150,8 +150,8 @@ mod tests {
             }])
         };
         Conditions {
-            if_match: matches_if_match.map(etag_condition),
-            if_none_match: matches_if_none_match.map(etag_condition),
+            if_match: if_match_result.map(etag_condition),
+            if_none_match: if_none_match_result.map(etag_condition),
             modified_since_s: modified_since,
             unmodified_since_s: unmodified_since,
         }

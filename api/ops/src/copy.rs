@@ -6,9 +6,9 @@
 //! written, so the copy's ETag and checksums are always recomputed.
 //!
 //! A copy is the only request that holds memory in one pipeline while it waits for memory in the
-//! other, which could deadlock. Two measures prevent the deadlock. First, the number of concurrent
-//! copies is limited to what fits in the pipelines' memory. Second, the first stripe is moved out
-//! of the GET pipeline's buffers before the PUT pipeline allocates.
+//! other. Two measures keep that from causing a deadlock. First, the number of concurrent copies is
+//! limited to what fits in the pipelines' memory. Second, the first stripe is moved out of the GET
+//! pipeline's buffers before the PUT pipeline allocates.
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
@@ -35,7 +35,7 @@ use tokio::time::timeout;
 const COPIES_MAX: usize = 4;
 /// Pipeline memory needed per copy: one stripe being read and two being written, plus a margin.
 const COPY_MEMORY_BYTES: usize = 48 << 20;
-/// Maximum time that a copy waits for its turn while the limit on concurrent copies is reached.
+/// Maximum time that a copy waits for a permit when `CopyLimiter` has none left.
 const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The source of a copy.
@@ -237,14 +237,14 @@ impl RelaySource {
         let prefetch_bytes = usize::try_from(self.size)
             .unwrap_or(usize::MAX)
             .min(prefetch_bytes);
-        let mut prefix = Vec::with_capacity(prefetch_bytes);
-        while prefix.len() < prefetch_bytes {
+        let mut prefetched_data = Vec::with_capacity(prefetch_bytes);
+        while prefetched_data.len() < prefetch_bytes {
             let Some(bytes) = self.stream.next().await else {
                 break;
             };
-            prefix.extend_from_slice(&bytes?);
+            prefetched_data.extend_from_slice(&bytes?);
         }
-        self.buffered_bytes = prefix.into();
+        self.buffered_bytes = prefetched_data.into();
         Ok(())
     }
 }

@@ -37,8 +37,8 @@ pub struct Counters {
     pub hash: Stage,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
-    /// Bytes hashed per stream, summed over all steps of the `hash` stage. `hash_bytes` divided by
-    /// this value is the average number of streams hashed in parallel.
+    /// Sum, over all steps of the `hash` stage, of the bytes that the step hashed per stream.
+    /// `hash_bytes` divided by this value is the average number of streams hashed in parallel.
     pub hash_step_bytes: AtomicU64,
     /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed. For a
     /// small object that shares a stripe, this is the time until the object is durable, including
@@ -60,7 +60,7 @@ pub struct Counters {
     pub gets: AtomicU64,
     /// Stripe reads that were shared with concurrent requests for the same bytes.
     pub shared_reads: AtomicU64,
-    /// Requests to nodes that fetched the ranges of a batch of reads together.
+    /// Requests to nodes that each fetched several ranges for a batch of reads.
     pub batched_fetches: AtomicU64,
     /// Stripes that became durable.
     pub stripes: AtomicU64,
@@ -81,13 +81,13 @@ pub struct Counters {
     pub reconstructions: AtomicU64,
     /// Shards that were missing, damaged or did not match their digest.
     pub bad_shards: AtomicU64,
-    /// Reads in which nodes were asked to write straight to the client.
+    /// Direct reads: reads in which nodes were asked to write the data into the client's memory.
     pub direct_reads: AtomicU64,
-    /// Bytes that nodes wrote straight to clients.
+    /// Bytes that nodes wrote directly into clients' memory.
     pub direct_bytes: AtomicU64,
     /// Bytes of direct reads that the gateway had to send itself.
     pub direct_fallback_bytes: AtomicU64,
-    /// Chunks that a node was ordered to deliver, but that failed or were late.
+    /// Chunks of direct reads that a node failed to deliver, or did not deliver in time.
     pub direct_failures: AtomicU64,
     /// Reads served from the cache.
     pub cache_hits: AtomicU64,
@@ -111,7 +111,7 @@ pub struct Counters {
     pub stale_map_rejections: AtomicU64,
     /// Requests that timed out waiting for memory.
     pub memory_timeouts: AtomicU64,
-    /// Event notifications that their targets accepted.
+    /// Event notifications that were delivered successfully.
     pub events_delivered: AtomicU64,
     /// Failed attempts to deliver an event. Each is retried.
     pub events_failed: AtomicU64,
@@ -137,12 +137,12 @@ impl Counters {
     /// names ending in `_bytes` are sizes; the rest are counts.
     pub fn snapshot(&self) -> Vec<(String, u64)> {
         let mut values = Vec::new();
-        let mut add =
+        let mut add_counter =
             |name: String, value: &AtomicU64| values.push((name, value.load(Ordering::Relaxed)));
         for (name, stage) in self.stages() {
-            add(format!("{name}_times"), &stage.count);
-            add(format!("{name}_wall_nanos"), &stage.wall_nanos);
-            add(format!("{name}_busy_nanos"), &stage.busy_nanos);
+            add_counter(format!("{name}_times"), &stage.count);
+            add_counter(format!("{name}_wall_nanos"), &stage.wall_nanos);
+            add_counter(format!("{name}_busy_nanos"), &stage.busy_nanos);
         }
         for (name, value) in [
             ("puts", &self.puts),
@@ -186,20 +186,20 @@ impl Counters {
             ("lifecycle_markers", &self.lifecycle_markers),
             ("lifecycle_uploads", &self.lifecycle_uploads),
         ] {
-            add(name.to_owned(), value);
+            add_counter(name.to_owned(), value);
         }
         for (name, value) in self.handles.named_values() {
-            add(name.to_owned(), value);
+            add_counter(name.to_owned(), value);
         }
         for provider in PROVIDERS {
             let traffic = self.traffic.get(provider);
-            add(format!("{provider}_stored_shards"), &traffic.stored_shards);
-            add(format!("{provider}_stored_bytes"), &traffic.stored_bytes);
-            add(
+            add_counter(format!("{provider}_stored_shards"), &traffic.stored_shards);
+            add_counter(format!("{provider}_stored_bytes"), &traffic.stored_bytes);
+            add_counter(
                 format!("{provider}_fetched_shards"),
                 &traffic.fetched_shards,
             );
-            add(format!("{provider}_fetched_bytes"), &traffic.fetched_bytes);
+            add_counter(format!("{provider}_fetched_bytes"), &traffic.fetched_bytes);
         }
         values
     }

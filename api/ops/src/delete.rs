@@ -145,7 +145,8 @@ pub async fn delete_one(
     }
 }
 
-/// Runs several deletions and returns their results in order. Each is authorized separately.
+/// Runs several deletions and returns their results in order. Each deletion is authorized
+/// separately.
 pub async fn delete_many(
     backend: &dyn Backend,
     access_request: &AccessRequest,

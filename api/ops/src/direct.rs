@@ -1,9 +1,10 @@
 //! The interface between a front end and the data path for direct reads, in which nodes write an
 //! object's bytes into the client's memory ([`tenfour_types::direct`]).
 //!
-//! The data path knows which node holds each chunk, and orders the deliveries. The front end knows
-//! the client: it obtains a destination for each chunk, and itself sends the chunks that no node
-//! has delivered. They meet at [`DirectStripe`](crate::transfer::DirectStripe).
+//! The data path knows which node holds each chunk, and tells the nodes to send the chunks. The
+//! front end obtains a destination in the client's memory for each chunk, and sends any chunks that
+//! no node has delivered. The two sides interact through
+//! [`DirectStripe`](crate::transfer::DirectStripe).
 
 use tenfour_rdma::Provider;
 use tenfour_types::direct::ClientAccess;
@@ -16,10 +17,10 @@ pub const WINDOW_BYTES_DEFAULT: u32 = 32 << 20;
 /// A gateway's limits for direct reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DirectReadSettings {
-    /// Shorter ranges pass through the gateway.
+    /// Minimum range size for a direct read. Shorter ranges pass through the gateway.
     pub min_bytes: u64,
-    /// Maximum bytes that nodes have been ordered to send to one client, and have not delivered
-    /// yet. This bounds incast at the client's port. Zero disables direct reads.
+    /// Maximum bytes in flight from the nodes to one client: requested, but not delivered yet. This
+    /// bounds incast at the client's port. Zero disables direct reads.
     pub window_bytes: u32,
 }
 
@@ -43,12 +44,12 @@ impl Default for DirectReadSettings {
     }
 }
 
-/// How nodes would reach a client.
+/// How nodes reach a client in a direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientRoute {
-    /// The client connects to their listeners of this provider.
+    /// The client connects to the nodes' listeners for this fabric provider.
     Listener(Provider),
-    /// They write to the client's dynamically connected (DC) target.
+    /// The nodes write to the client's dynamically connected (DC) target.
     DcTarget,
 }
 
@@ -62,7 +63,7 @@ impl ClientRoute {
 
     /// Returns the node's endpoints that a client on this route may connect to.
     pub fn endpoints(self, access: &ClientAccess) -> impl Iterator<Item = &String> {
-        let prefix = match self {
+        let scheme = match self {
             Self::Listener(Provider::Shm) => Some("shm"),
             Self::Listener(Provider::Tcp) => Some("tcp"),
             Self::Listener(Provider::Verbs) => Some("verbs"),
@@ -71,6 +72,6 @@ impl ClientRoute {
         access
             .endpoints
             .iter()
-            .filter(move |endpoint| prefix.is_some_and(|prefix| endpoint.starts_with(prefix)))
+            .filter(move |endpoint| scheme.is_some_and(|scheme| endpoint.starts_with(scheme)))
     }
 }

@@ -7,8 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use std::borrow::Cow;
 
-/// Encodes text for a header. Printable ASCII is unchanged. Any other text becomes one encoded
-/// word, however long, as in S3.
+/// Encodes text for a header. Printable ASCII is unchanged. As in S3, any other text becomes a
+/// single encoded word, regardless of its length.
 pub fn encode(text: &str) -> Cow<'_, str> {
     if text.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~')) {
         return Cow::Borrowed(text);

@@ -77,13 +77,13 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         .iter()
         .cloned()
         .partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP_KEY));
-    let address = match source_ip_values.last() {
-        Some((_, address)) => address
+    let source_ip = match source_ip_values.last() {
+        Some((_, source_ip)) => source_ip
             .parse()
-            .map_err(|_| invalid_query_error(format!("invalid IP address {address}")))?,
+            .map_err(|_| invalid_query_error(format!("invalid IP address {source_ip}")))?,
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
-    let request_context = RequestContext::new(Some(address), "explain");
+    let request_context = RequestContext::new(Some(source_ip), "explain");
     let requester = requester.with_request_context(Some(&request_context));
     let result = match query
         .resource
@@ -130,15 +130,15 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
 /// leaked once. Returns `None` if the name is too long or too many names have been interned.
 fn intern_action(action: &str) -> Option<&'static str> {
     static INTERNED_ACTIONS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut names = INTERNED_ACTIONS.lock();
-    if let Some(name) = names.get(action) {
+    let mut interned_actions = INTERNED_ACTIONS.lock();
+    if let Some(name) = interned_actions.get(action) {
         return Some(name);
     }
-    if names.len() >= INTERNED_ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
+    if interned_actions.len() >= INTERNED_ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
         return None;
     }
     let name: &'static str = action.to_owned().leak();
-    names.insert(name);
+    interned_actions.insert(name);
     Some(name)
 }
 
@@ -202,10 +202,10 @@ fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a Use
             "no user has the name or access key {name}"
         )));
     };
-    let mut keys = directory
+    let mut access_keys = directory
         .user_keys(user)
         .filter_map(|key| config.users.get(key.access_key));
-    keys.find(is_enabled).ok_or_else(|| {
+    access_keys.find(is_enabled).ok_or_else(|| {
         invalid_query_error(format!(
             "user {name} has no enabled access key, and so cannot make requests"
         ))

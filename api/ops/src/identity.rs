@@ -1,9 +1,9 @@
 //! The identity that a version keeps when it is copied from another store: its id, time, ETag and
 //! checksums.
 //!
-//! Like the other [attributes](crate::attributes), the identity travels with the headers of a PUT or
-//! a multipart upload. A write that carries one commits as [`IndexCommand::PlaceVersion`]. If the key
-//! already has that version, the write fails with `PreconditionFailed` and changes nothing.
+//! Like the other [attributes](crate::attributes), the identity is passed in the headers of a PUT
+//! or a multipart upload. A write with an identity commits as [`IndexCommand::PlaceVersion`]. If
+//! the key already has that version, the write fails with `PreconditionFailed` and changes nothing.
 
 use crate::transfer::{Authorize, AuthorizedBucket};
 use crate::{Backend, OpError, stored_acls};
@@ -25,9 +25,9 @@ pub struct VersionIdentity {
     pub modified_ms: u64,
     /// When the version became noncurrent; 0 if it is current, or if that is unknown.
     pub replaced_ms: u64,
-    /// Replaces the computed ETag, which may differ because of encryption.
+    /// The ETag to store instead of the computed one. The two may differ because of encryption.
     pub etag: Option<ETag>,
-    /// Replace the computed checksums. The caller must have verified them.
+    /// Checksums to store instead of the computed ones. The caller must have verified them.
     pub checksums: Option<Vec<Checksum>>,
 }
 
@@ -81,7 +81,8 @@ impl VersionIdentity {
         }
     }
 
-    /// Commits a delete marker with this identity. Returns `false` if the key already has it.
+    /// Commits a delete marker with this identity. Returns `false` if the key already has a version
+    /// with this id.
     pub async fn place_marker(
         &self,
         backend: &dyn Backend,
@@ -108,7 +109,8 @@ impl VersionIdentity {
     }
 }
 
-/// Serializes a version id as text, because its own encoding is made for postcard.
+/// Serializes a version id as text, because the serde encoding of `VersionId` is designed for
+/// postcard, not JSON.
 mod as_marker {
     use super::{VersionId, VersionRef};
     use serde::de::Error as _;

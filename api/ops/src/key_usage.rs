@@ -1,9 +1,9 @@
 //! Records when each access key was last used, and for which service.
 //!
-//! A gateway records each key's use at most every 15 minutes, which limits the precision. A record
-//! is an empty object named after the key, in a bucket that clients cannot address. As ordinary
-//! objects, the records stay out of metadata group 0, where every change would be sent to every
-//! gateway.
+//! A gateway records each key's use at most every 15 minutes, so the recorded time may be that much
+//! too old. A record is an empty object named after the key, in a bucket that clients cannot
+//! address. Storing the records as objects keeps them out of metadata group 0, which sends each of
+//! its changes to every gateway.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorize, AuthorizedBucket};

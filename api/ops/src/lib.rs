@@ -6,7 +6,7 @@
 //! [`transfer`], the types used in that interface. [`requester`] authorizes requests.
 //!
 //! Invariant: a request is authorized against a configuration (buckets and users) that is at least
-//! as new as the configuration that its result reflects. Every command and query is therefore
+//! as new as the one in effect when its result was produced. Every command and query is therefore
 //! authorized again when a newer configuration is seen. [`Backend`] performs this reauthorization
 //! for requests to the metadata groups that hold objects.
 
@@ -92,7 +92,7 @@ pub trait Backend: Send + Sync + 'static {
     fn is_draining(&self) -> bool {
         false
     }
-    /// Returns the handles for the admin API, or `None` in the reference model.
+    /// Returns the gateway state that the admin API needs, or `None` in the reference model.
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
         None
     }
@@ -100,7 +100,7 @@ pub trait Backend: Send + Sync + 'static {
     fn event_targets(&self) -> Arc<EventTargets> {
         Arc::default()
     }
-    /// Returns the check of replication destinations, or `None` if replication does not run.
+    /// Returns the validator for replication destinations, or `None` if replication is not running.
     fn destination_check(&self) -> Option<Arc<dyn replication::DestinationCheck>> {
         None
     }
@@ -116,7 +116,8 @@ pub trait Backend: Send + Sync + 'static {
     fn direct_read_settings(&self) -> direct::DirectReadSettings {
         direct::DirectReadSettings::DISABLED
     }
-    /// Returns a ticket with which a session's client can connect to the nodes, if there are any.
+    /// Returns a ticket that lets a session's client connect to the nodes for direct reads, or
+    /// `None` if the backend has no nodes.
     fn issue_ticket(&self, _session: u64, _expires_s: u64) -> Option<Ticket> {
         None
     }
@@ -162,7 +163,7 @@ pub trait Backend: Send + Sync + 'static {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError>;
-    /// Opens the current versions of many objects of one bucket, with few metadata queries.
+    /// Opens the current versions of many objects in one bucket, using batched metadata queries.
     /// `authorizer` only resolves the bucket: the caller must authorize each key against the returned
     /// configuration. Front ends use [`batch::open_many`], which does that.
     async fn look_up_many(
@@ -172,12 +173,13 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<BatchLookup, ReadError> {
         Ok(BatchLookup::skipped(self.config(), reads.len()))
     }
-    /// Starts reading unread bodies together, with few requests to the nodes. Returns a result for
-    /// each; a body that failed must not be read.
+    /// Prefetches several bodies, batching the requests to the nodes. None of the bodies may have
+    /// been read yet. Returns one result per body; a body whose prefetch failed must not be read.
     async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
         vec![Ok(()); bodies.len()]
     }
-    /// Waits until a version that [was passed through](OpenObject::is_passed_through) is stored here.
+    /// Waits until this cluster has stored a version that so far [is served from the import
+    /// source](OpenObject::is_passed_through).
     async fn fetch_imported(
         &self,
         _authorizer: &dyn Authorize,

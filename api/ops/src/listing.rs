@@ -106,7 +106,8 @@ where
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
-        // A page that was read before an import was known lacks the source's keys.
+        // Retry if an import started or ended meanwhile: a page that was read before this gateway
+        // knew of the import lacks the import source's keys.
         let is_importing = |config: &Config| {
             config
                 .bucket_settings(bucket.id)
@@ -148,8 +149,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tokens_round_trip(after in ".*") {
-            prop_assert_eq!(parse_token(&encode_token(&after)), Some(after));
+        fn tokens_round_trip(last_key in ".*") {
+            prop_assert_eq!(parse_token(&encode_token(&last_key)), Some(last_key));
         }
 
         #[test]

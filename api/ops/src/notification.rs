@@ -109,8 +109,8 @@ pub enum RuleError {
     TooManyRules,
 }
 
-/// Returns an event target's ARN. The ARN has the form of an SQS queue's, because that form allows
-/// any name.
+/// Returns an event target's ARN. The ARN has the same form as an SQS queue's ARN, because that
+/// form allows any name.
 pub fn arn(target_name: &str, kind: &str) -> String {
     format!("arn:tenfour:sqs::{target_name}:{kind}")
 }
@@ -235,12 +235,12 @@ fn decode_filter(filter: &str) -> Cow<'_, str> {
 
 /// Whether two event names, which may end in `*`, match a common event.
 fn events_overlap(first: &str, second: &str) -> bool {
-    let covers = |pattern: &str, name: &str| {
+    let wildcard_covers = |pattern: &str, name: &str| {
         pattern
             .strip_suffix('*')
             .is_some_and(|category| name.starts_with(category))
     };
-    first == second || covers(first, second) || covers(second, first)
+    first == second || wildcard_covers(first, second) || wildcard_covers(second, first)
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 /// More lenient limits for object data, which may share a slow link with other transfers.
 const OBJECT_RATE_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_MIN_BYTES_PER_SECOND: u64 = 1 << 10;
-/// During a shortage, a body is evicted if it is idle for this long, or if it is below the minimum
-/// rate after this much waiting time.
+/// During a shortage, a body is evicted if it is idle for this long. It is also evicted if its rate
+/// is below the minimum after this much time spent waiting for the client.
 const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval between eviction checks.
 const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -86,7 +86,7 @@ impl SlowClientGuard {
         }
         let started_at = Instant::now();
         let output = tokio::select! {
-            ready = timeout(self.idle_timeout, next_data) => ready.ok(),
+            timeout_result = timeout(self.idle_timeout, next_data) => timeout_result.ok(),
             () = self.wait_for_eviction(started_at) => None,
         };
         self.window_wait_time += started_at.elapsed();

@@ -1,5 +1,6 @@
-//! The version behind a handle: authorized once when it is opened, and readable until it is
-//! dropped. The owner of a [`PinnedVersion`] must drop it once it is no longer allowed.
+//! The object version that an open handle refers to. Access is authorized once, when the handle is
+//! opened, and the version stays readable until the [`PinnedVersion`] is dropped. Its owner must
+//! drop it when [`PinnedVersion::is_allowed`] returns false.
 
 use crate::encryption::{ReadScope, may_decrypt, unlock};
 use crate::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
@@ -19,7 +20,7 @@ pub struct PinnedVersion {
     pub key: ObjectKey,
     pub manifest: Arc<Manifest>,
     version_id: Option<VersionId>,
-    /// The attributes as last seen. Tags and ACLs may change while the version is open.
+    /// The most recently fetched attributes. Tags and ACLs may change while the version is open.
     attributes: Mutex<Attributes>,
     body: Box<dyn PinnedBody>,
 }
@@ -39,10 +40,10 @@ impl PinnedVersion {
         object: OpenObject,
     ) -> Result<Self, OpError> {
         let access = access.clone().with_request_context(None);
-        let with_attributes = access.with_object(Some(object.attributes.clone()));
-        let bucket_id = with_attributes.check(&backend.config())?.id;
-        let keeps_key = !needs_customer_key(&object.attributes);
-        let body = object.body.into_pinned(keeps_key);
+        let access_with_attributes = access.with_object(Some(object.attributes.clone()));
+        let bucket_id = access_with_attributes.check(&backend.config())?.id;
+        let keeps_data_key = !needs_customer_key(&object.attributes);
+        let body = object.body.into_pinned(keeps_data_key);
         Ok(Self {
             access,
             bucket_id,
@@ -72,35 +73,36 @@ impl PinnedVersion {
     }
 
     /// Whether the request that opened the version would still be allowed, according to the cached
-    /// configuration and the attributes as last seen.
+    /// configuration and the most recently fetched attributes.
     pub fn is_allowed(&self, backend: &dyn Backend) -> bool {
         let attributes = self.attributes.lock().clone();
         let encryption = attributes.encryption.clone();
         let access = self.access.with_object(Some(attributes));
-        // A bucket of the same name may have been created since.
+        // Compare the ids, because the bucket may have been deleted and recreated under the same
+        // name.
         access
             .check(&backend.config())
             .is_ok_and(|bucket| bucket.id == self.bucket_id)
             && encryption.is_none_or(|encryption| may_decrypt(backend, &access, &encryption))
     }
 
-    /// Looks up the version's tags and ACL, if authorization depends on them. They stay as they
-    /// were if the lookup fails or the version is gone.
+    /// Looks up the version's tags and ACL, if authorization depends on them. Keeps the cached
+    /// attributes if the lookup fails or the version no longer exists.
     pub async fn refresh_attributes(&self, backend: &dyn Backend) {
         if !self.access.depends_on_object(&backend.config()) {
             return;
         }
         let authorizer = LookupAuthorizer(&self.access);
         let version = self.version_id.map(VersionRef::Id);
-        let lookup = backend.get(&authorizer, &self.key, version, ReadRange::Head);
-        if let Ok(object) = lookup.await
+        let lookup_future = backend.get(&authorizer, &self.key, version, ReadRange::Head);
+        if let Ok(object) = lookup_future.await
             && object.manifest.version == self.manifest.version
         {
             *self.attributes.lock() = object.attributes;
         }
     }
 
-    /// Like [`ReadRequest::get`], without a lookup or an authorization.
+    /// Like [`ReadRequest::get`], but skips the metadata lookup and the authorization.
     pub async fn read(
         &self,
         backend: &dyn Backend,

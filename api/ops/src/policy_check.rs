@@ -28,8 +28,8 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     policy_findings
 }
 
-/// Finds a policy whose `Deny` matches `arn` by name only, not by the principal's unique id.
-/// Returns a label that identifies the policy.
+/// Finds a policy with an unbound `Deny`: one that matches `arn` by name only, not by the
+/// principal's unique id. Returns a label that identifies the policy.
 pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
     let has_unbound_deny = |policy: Result<Policy, PolicyError>| {
         policy.is_ok_and(|policy| policy.has_unbound_deny(arn))

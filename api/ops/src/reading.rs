@@ -104,16 +104,15 @@ impl ReadRequest {
             .await
     }
 
-    /// Opens the object with the range `ranges.0`, or with the fallback range `ranges.1` if
-    /// `If-Range` does not match.
+    /// Opens `requested_range` of the object, or `fallback_range` if `If-Range` does not match.
     async fn open(
         &self,
         backend: &dyn Backend,
         access_request: &AccessRequest,
         key: &ObjectKey,
-        ranges: (ReadRange, ReadRange),
+        (requested_range, fallback_range): (ReadRange, ReadRange),
     ) -> Result<ReadOutcome, OpError> {
-        let scope = match ranges.1 {
+        let scope = match fallback_range {
             ReadRange::Head if self.wants_checksums => ReadScope::Checksums,
             ReadRange::Head => ReadScope::Metadata,
             _ => ReadScope::Bytes,
@@ -125,7 +124,7 @@ impl ReadRequest {
                     .filter_for_requester(access_request, &backend.config()),
             )
         };
-        match open(backend, access_request, key, self.version, ranges.0).await {
+        match open(backend, access_request, key, self.version, requested_range).await {
             Ok(mut object) => {
                 unlock(backend, access_request, &mut object, customer_key, scope).await?;
                 if self.is_not_modified(&object.manifest)? {
@@ -155,7 +154,7 @@ impl ReadRequest {
             }
             Err(error) => return Err(error.into()),
         }
-        let mut object = open(backend, access_request, key, self.version, ranges.1).await?;
+        let mut object = open(backend, access_request, key, self.version, fallback_range).await?;
         unlock(backend, access_request, &mut object, customer_key, scope).await?;
         if self.is_not_modified(&object.manifest)? {
             return Ok(not_modified_outcome(object));
@@ -262,8 +261,8 @@ pub async fn with_conditional_access(
         None,
     )
     .await?;
-    // The request is authorized again at commit, when the object cannot be looked up. A new policy
-    // may depend on the object's tags by then, so attach the object's attributes now.
+    // The request is authorized again at commit time, and no lookup of the object is possible then.
+    // A new policy may depend on the object's tags by then, so attach the object's attributes now.
     Ok(access_request
         .with_prerequisite(read_request.with_object(read_request.object_attributes().cloned())))
 }

@@ -51,7 +51,7 @@ impl Rejection {
     pub fn message(&self) -> &str {
         &self.message
     }
-    /// Whether retrying can help.
+    /// Returns whether, and how safely, the request can be retried.
     pub fn retry(&self) -> Retry {
         self.retry
     }

@@ -13,9 +13,9 @@ const FILE_MODE: u32 = 0o640;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileTarget {
     pub path: PathBuf,
-    /// Size at which the file is rotated: each older file `.N` is renamed to `.N+1`, and the
-    /// current file to `.1`. A value of 0 disables rotation. Symlinks and special files are never
-    /// rotated.
+    /// Size at which the file is rotated. On rotation, each older file `.N` is renamed to `.N+1`,
+    /// and the current file to `.1`. A value of 0 disables rotation. Symlinks and special files are
+    /// never rotated.
     pub rotate_bytes: u64,
     /// Number of rotated files to keep.
     pub max_rotated_files: u32,
@@ -68,7 +68,7 @@ impl LogFile {
 
 impl FileTarget {
     /// Rotates a full file and opens a new one. If rotation fails, keeps appending to the full file
-    /// and retries after another `rotate_bytes`.
+    /// and retries once it has grown by another `rotate_bytes`.
     fn rotate_and_reopen(&self, full_file: OpenFile) -> io::Result<OpenFile> {
         match rotate(&self.path, self.max_rotated_files) {
             Ok(()) => OpenFile::open(self),

@@ -76,7 +76,7 @@ pub enum OnFailure {
     Reject,
 }
 
-/// Error opening the audit log.
+/// Why the audit log could not be opened.
 #[derive(Debug, Error)]
 pub enum AuditError {
     #[error("failed to open the audit log {}: {source}", path.display())]
@@ -88,14 +88,14 @@ pub enum AuditError {
     Webhook(EventsConfigError),
 }
 
-/// A gateway's audit log. Clones share the same log. The default value writes nowhere.
+/// A gateway's audit log. Clones share the same log. The default value discards all records.
 #[derive(Clone, Default)]
 pub struct AuditLog {
     log: Option<Arc<ActiveLog>>,
     /// Recent requests, if they are kept for the console.
     recent_requests: Option<Arc<RecentRequests>>,
-    /// Number of lines dropped from bucket access logs. Those logs work even without an audit
-    /// target.
+    /// Number of lines dropped from bucket access logs. It is kept outside `log`, because bucket
+    /// access logs work even without an audit target.
     bucket_lines_dropped: Arc<AtomicU64>,
 }
 
@@ -158,8 +158,8 @@ impl AuditLog {
             .is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.can_admit_request())
     }
 
-    /// Logs a request, with one line for each object that it touched (each of `entries`). Only the
-    /// first line includes the byte counts.
+    /// Logs a request, with one line per entry. Each of `entries` describes one object that the
+    /// request touched. Only the first line includes the byte counts.
     pub fn write_entries(&self, request_record: &Record<'_>, entries: &[Entry]) {
         if entries.is_empty() {
             self.write(request_record);
@@ -211,8 +211,8 @@ impl AuditLog {
             .collect()
     }
 
-    /// Creates a buffer for bucket access logs, whose dropped lines are included in this log's
-    /// counters.
+    /// Creates a buffer for bucket access logs. Lines that the buffer drops are counted in this
+    /// log's counters.
     pub fn bucket_logs(&self) -> BucketLogs {
         BucketLogs::new(self.bucket_lines_dropped.clone())
     }

@@ -15,8 +15,8 @@ const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 pub(super) struct Queue {
     pending: Mutex<PendingLines>,
     /// If set, the lines of admitted requests are never dropped, even if they exceed the queue's
-    /// capacity (one multi-object delete can produce 1,000 lines). Only the rejection of new
-    /// requests then bounds the queue.
+    /// capacity (one multi-object delete can produce 1,000 lines). The queue's size is then limited
+    /// only by rejecting new requests.
     is_lossless: bool,
     /// Wakes the writer.
     writer_wakeup: Notify,

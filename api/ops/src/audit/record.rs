@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Maximum length of a field in bytes. The limit fits a percent-encoded 1,024-byte key, but keeps
 /// lines short, because many syslog servers truncate messages at 8 KiB.
 pub(super) const FIELD_BYTES_MAX: usize = 3200;
-/// Maximum length of user agents, version ids and reasons.
+/// Maximum length in bytes of short fields, such as user agents, version ids and decision reasons.
 pub(super) const SHORT_FIELD_BYTES_MAX: usize = 400;
 /// Maximum length of the HTTP method, since clients can send arbitrary method names.
 pub(super) const METHOD_BYTES_MAX: usize = 32;
@@ -41,8 +41,8 @@ pub struct Record<'a> {
     pub path: &'a str,
     /// The arguments of an operator's command.
     pub arguments: Option<&'a str>,
-    /// The response status. `None` if the client disconnected before the response, and for errors
-    /// over RDMA.
+    /// The response status. `None` if the client disconnected before the response, or if a request
+    /// over RDMA failed.
     pub status: Option<u16>,
     /// The S3 error code.
     pub error: Option<&'a str>,
@@ -147,11 +147,11 @@ impl Record<'_> {
 }
 
 /// Truncates `text` to `max_len` bytes, and marks a truncation with an ellipsis.
-pub(super) fn truncate(text: &str, max_len: usize) -> Cow<'_, str> {
-    if text.len() <= max_len {
+pub(super) fn truncate(text: &str, max_bytes: usize) -> Cow<'_, str> {
+    if text.len() <= max_bytes {
         return Cow::Borrowed(text);
     }
-    Cow::Owned(format!("{}…", &text[..text.floor_char_boundary(max_len)]))
+    Cow::Owned(format!("{}…", &text[..text.floor_char_boundary(max_bytes)]))
 }
 
 #[cfg(test)]

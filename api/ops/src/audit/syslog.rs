@@ -38,15 +38,15 @@ pub struct SyslogAddressError(String);
 impl FromStr for SyslogAddress {
     type Err = SyslogAddressError;
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parse_host_port = |text: &str| text.parse::<HostPort>().ok();
-        let address = match text.split_once("://") {
+    fn from_str(address_text: &str) -> Result<Self, Self::Err> {
+        let parse_host_port = |address_text: &str| address_text.parse::<HostPort>().ok();
+        let address = match address_text.split_once("://") {
             Some(("udp", host_port)) => parse_host_port(host_port).map(Self::Udp),
             Some(("tcp", host_port)) => parse_host_port(host_port).map(Self::Tcp),
-            None if text.starts_with('/') => Some(Self::Unix(text.into())),
+            None if address_text.starts_with('/') => Some(Self::Unix(address_text.into())),
             _ => None,
         };
-        address.ok_or_else(|| SyslogAddressError(text.to_owned()))
+        address.ok_or_else(|| SyslogAddressError(address_text.to_owned()))
     }
 }
 

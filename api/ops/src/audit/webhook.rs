@@ -1,10 +1,10 @@
 //! Sends audit lines to a webhook in batches. Each batch is a POST with a JSON array.
 //!
-//! A rejected batch may have been too large, so it is retried in smaller parts. If the webhook
-//! rejects a single line, the status code does not reliably say why, so the sink posts an empty
-//! array as a probe. If the probe is accepted, the line is at fault and is dropped. Otherwise the
-//! webhook is rejecting every request (for example, because of a wrong token), and all lines stay
-//! queued until it recovers.
+//! A batch that the webhook rejects may be too large, so it is retried in smaller parts. If the
+//! webhook rejects a single line, the status code does not reliably say why, so the sink posts an
+//! empty array as a probe. If the probe is accepted, the line is at fault and is dropped. Otherwise
+//! the webhook is rejecting every request (for example, because of a wrong token), and all lines
+//! stay queued until it recovers.
 
 use super::AuditError;
 use bytes::Bytes;

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Timeout for sending to a remote target.
+/// Timeout for sending to a syslog server or a webhook.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between warnings about a persistent failure.
 const WARN_INTERVAL: Duration = Duration::from_mins(1);
@@ -105,7 +105,7 @@ pub(super) struct Writer {
     queue: Arc<Queue>,
     last_warning_at: Option<Instant>,
     /// Value of `Queue::lines_dropped` at the time of the last warning.
-    dropped_at_last_warning: u64,
+    dropped_lines_at_last_warning: u64,
 }
 
 impl Writer {
@@ -114,7 +114,7 @@ impl Writer {
             sink,
             queue,
             last_warning_at: None,
-            dropped_at_last_warning: 0,
+            dropped_lines_at_last_warning: 0,
         }
     }
 
@@ -170,8 +170,8 @@ impl Writer {
 
     fn warn_about_dropped_lines(&mut self) {
         let total_dropped = self.queue.lines_dropped.load(Ordering::Relaxed);
-        let lines =
-            total_dropped - std::mem::replace(&mut self.dropped_at_last_warning, total_dropped);
+        let lines = total_dropped
+            - std::mem::replace(&mut self.dropped_lines_at_last_warning, total_dropped);
         if lines > 0 {
             tracing::warn!(
                 lines,

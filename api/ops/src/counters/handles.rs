@@ -1,24 +1,24 @@
-//! Counters of open objects and of their copies for one-sided reads.
+//! Counters of object handles, and of the in-memory object copies that serve one-sided RDMA reads.
 
 use std::sync::atomic::AtomicU64;
 
-/// The names of the gauges start with `open_`.
+/// Fields whose names start with `open_` are gauges. The others are cumulative counters.
 #[derive(Debug, Default)]
 pub struct HandleCounters {
     pub open_handles: AtomicU64,
-    /// Sum of the sizes of the open handles' objects.
+    /// Total size of the objects that open handles refer to.
     pub open_pinned_bytes: AtomicU64,
-    /// Memory of the loaded copies.
+    /// Gateway memory used by object copies for one-sided reads.
     pub open_loaded_bytes: AtomicU64,
     pub opens: AtomicU64,
-    /// Opens that exceeded a user's limits.
+    /// Opens that were rejected because they exceeded a user's limits.
     pub rejected_opens: AtomicU64,
-    /// Handles that ended because their user lost the right to read the object.
+    /// Handles that were closed because their user lost permission to read the object.
     pub revocations: AtomicU64,
     pub loads: AtomicU64,
-    /// Loads for which there was no memory.
+    /// Requests to load an object into gateway memory that were declined for lack of memory.
     pub declined_loads: AtomicU64,
-    /// Copies that were evicted for another user's.
+    /// Copies that were evicted to free memory for another user's copy.
     pub evictions: AtomicU64,
 }
 

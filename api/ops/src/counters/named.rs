@@ -20,8 +20,8 @@ pub struct NamedCounters<T> {
     counters: ArcSwap<CounterMap<T>>,
     /// Held during an insertion, so that insertions run one at a time.
     insert_lock: Mutex<()>,
-    /// Misses on a full map since the last insertion.
-    misses: AtomicUsize,
+    /// Number of lookups since the last insertion that missed while the map was full.
+    misses_while_full: AtomicUsize,
 }
 
 impl<T> Default for NamedCounters<T> {
@@ -29,7 +29,7 @@ impl<T> Default for NamedCounters<T> {
         Self {
             counters: ArcSwap::default(),
             insert_lock: Mutex::default(),
-            misses: AtomicUsize::new(0),
+            misses_while_full: AtomicUsize::new(0),
         }
     }
 }
@@ -52,7 +52,7 @@ impl<T: Default> NamedCounters<T> {
             let is_full = counters.len() >= max_counters;
             if is_full
                 && !self
-                    .misses
+                    .misses_while_full
                     .fetch_add(1, Ordering::Relaxed)
                     .is_multiple_of(MISSES_PER_EVICTION_ATTEMPT)
             {
@@ -73,7 +73,7 @@ impl<T: Default> NamedCounters<T> {
         let new_counter = Arc::<T>::default();
         counters.insert(name.into(), new_counter.clone());
         self.counters.store(Arc::new(counters));
-        self.misses.store(0, Ordering::Relaxed);
+        self.misses_while_full.store(0, Ordering::Relaxed);
         Some(new_counter)
     }
 

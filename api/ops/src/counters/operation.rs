@@ -13,7 +13,8 @@ pub enum Operation {
     CopyObject,
     DeleteObject,
     DeleteObjects,
-    /// `POST ?bundle`. Each of its keys also counts as a `GetObject`, without bytes.
+    /// `POST ?bundle`. Each key in the bundle also counts as a `GetObject` that transferred zero
+    /// bytes.
     Bundle,
     CreateMultipartUpload,
     UploadPart,

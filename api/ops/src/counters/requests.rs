@@ -154,8 +154,8 @@ impl RequestCounters {
                 .time_to_first_byte
                 .iter()
                 .for_each(|elapsed| traffic.time_to_first_byte.record(*elapsed));
-            add(&traffic.bytes_received, request.bytes_received);
-            add(&traffic.bytes_sent, request.bytes_sent);
+            add_if_nonzero(&traffic.bytes_received, request.bytes_received);
+            add_if_nonzero(&traffic.bytes_sent, request.bytes_sent);
         }
         let is_error = request.status.is_some_and(|status| status >= 400);
         if is_error {
@@ -164,14 +164,14 @@ impl RequestCounters {
             // it under its status instead.
             let code = request.error.map_or_else(status_text, str::to_owned);
             if let Some(count) = self.errors.get_or_insert(&code, ERROR_CODES_MAX, |_| true) {
-                add(&count, 1);
+                add_if_nonzero(&count, 1);
             }
         }
         if let Some(bucket) = request.bucket {
             bucket.latency.record(request.duration);
-            add(&bucket.errors, u64::from(is_error));
-            add(&bucket.bytes_received, request.bytes_received);
-            add(&bucket.bytes_sent, request.bytes_sent);
+            add_if_nonzero(&bucket.errors, u64::from(is_error));
+            add_if_nonzero(&bucket.bytes_received, request.bytes_received);
+            add_if_nonzero(&bucket.bytes_sent, request.bytes_sent);
         }
         self.slow_requests.record(request.duration, || SlowRequest {
             operation: request.operation.name(),
@@ -252,7 +252,7 @@ impl RequestCounters {
     }
 }
 
-fn add(counter: &AtomicU64, amount: u64) {
+fn add_if_nonzero(counter: &AtomicU64, amount: u64) {
     if amount > 0 {
         counter.fetch_add(amount, Ordering::Relaxed);
     }

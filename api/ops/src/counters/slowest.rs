@@ -75,7 +75,7 @@ impl SlowRequestLog {
             .path
             .truncate(request.path.floor_char_boundary(PATH_BYTES_MAX));
         let mut windows = self.windows.lock();
-        self.rotate(&mut windows, now_ms);
+        self.rotate_windows(&mut windows, now_ms);
         let [current_window, _] = &mut *windows;
         let position = current_window.partition_point(|other| other.seconds >= request.seconds);
         current_window.insert(position, request);
@@ -90,14 +90,14 @@ impl SlowRequestLog {
 
     fn snapshot_at(&self, now: Duration) -> Vec<SlowRequest> {
         let mut windows = self.windows.lock();
-        self.rotate(&mut windows, now.as_millis() as u64);
+        self.rotate_windows(&mut windows, now.as_millis() as u64);
         let mut requests = windows.concat();
         requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         requests
     }
 
-    /// Starts a new window if the current one has ended.
-    fn rotate(&self, windows: &mut [Vec<SlowRequest>; 2], now_ms: u64) {
+    /// Starts a new window if the current one has ended. `windows` is `[current, previous]`.
+    fn rotate_windows(&self, windows: &mut [Vec<SlowRequest>; 2], now_ms: u64) {
         let window_end_ms = self.window_end_ms.load(Ordering::Relaxed);
         if now_ms < window_end_ms {
             return;

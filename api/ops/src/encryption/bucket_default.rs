@@ -28,7 +28,7 @@ pub struct Rule {
     pub blocks_customer_keys: Option<bool>,
 }
 
-/// The memoized result of parsing the bucket's document.
+/// The cached result of parsing the rule that is stored in the bucket's settings.
 struct ParsedRule(Option<Rule>);
 
 impl Rule {

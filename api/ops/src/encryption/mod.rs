@@ -6,8 +6,8 @@
 //! multipart upload share one data key.
 //!
 //! Invariant: an object's encryption parameters are revealed only to requesters that may read the
-//! object, and SSE-C data only to requesters that supply the key. With SSE-KMS, reading the
-//! checksums requires the same key permission as reading the data, because checksums leak
+//! object, and SSE-C data is revealed only to requesters that supply the key. With SSE-KMS, reading
+//! the checksums requires the same key permission as reading the data, because checksums leak
 //! information about the data.
 
 pub mod bucket_default;
@@ -88,16 +88,17 @@ impl WriteEncryption {
         Self::generate(backend, bucket, None).await
     }
 
-    /// Like `for_bucket_default`, for a copy of another store's object. If the original is encrypted
-    /// and the bucket has no default, uses SSE-S3.
+    /// Like `for_bucket_default`, but for an object that is copied from another S3 store. If the
+    /// original is encrypted and the bucket has no default, uses SSE-S3.
     pub async fn for_copy(
         backend: &dyn Backend,
         bucket: &BucketName,
         is_original_encrypted: bool,
     ) -> Result<Self, OpError> {
         let has_default = Rule::for_bucket(&backend.config(), bucket).is_some();
-        let request = (is_original_encrypted && !has_default).then_some(EncryptionRequest::S3);
-        Self::generate(backend, bucket, request).await
+        let encryption_request =
+            (is_original_encrypted && !has_default).then_some(EncryptionRequest::S3);
+        Self::generate(backend, bucket, encryption_request).await
     }
 
     async fn generate(
@@ -310,8 +311,8 @@ impl WriteEncryption {
     }
 }
 
-/// Fails if the bucket blocks SSE-C writes. Otherwise, returns the bucket's default encryption rule
-/// that was checked.
+/// Fails if the bucket blocks SSE-C writes. Otherwise, returns the bucket's default encryption
+/// rule, as it was at the time of the check.
 async fn check_sse_c_allowed(
     backend: &dyn Backend,
     bucket: &BucketName,

@@ -77,7 +77,7 @@ pub(super) struct KeyAuthorization {
 }
 
 impl KeyAuthorization {
-    /// Authorizes `actions` on the key, and returns what is needed to check them again later.
+    /// Authorizes `actions` on the key, and returns an authorization that can be rechecked later.
     pub(super) async fn authorize(
         backend: &dyn Backend,
         access_request: &AccessRequest,

@@ -67,10 +67,10 @@ pub fn conflicting_modes_error() -> Rejection {
 }
 
 /// Parses the encryption that a request specifies for a new object. Returns `None` if it specifies
-/// none. `is_secure` is true if the connection is allowed to carry an SSE-C key.
+/// none. `is_connection_secure` is true if the connection is allowed to carry an SSE-C key.
 pub fn parse_for_write<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,
-    is_secure: bool,
+    is_connection_secure: bool,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
     let (method, key_id, context) = (
@@ -78,7 +78,7 @@ pub fn parse_for_write<T: AsRef<str>>(
         header_value(KEY_ID_HEADER),
         header_value(CONTEXT_HEADER),
     );
-    if let Some(key) = parse_customer_key(header_value, OBJECT_KEY_HEADERS, is_secure)? {
+    if let Some(key) = parse_customer_key(header_value, OBJECT_KEY_HEADERS, is_connection_secure)? {
         if method.is_some() || key_id.is_some() {
             return Err(conflicting_modes_error());
         }
@@ -86,13 +86,13 @@ pub fn parse_for_write<T: AsRef<str>>(
     }
     match method.as_deref() {
         Some(AWS_KMS) => {
-            let bucket_key = header_value(BUCKET_KEY_HEADER)
+            let uses_bucket_key = header_value(BUCKET_KEY_HEADER)
                 .is_some_and(|value| value.eq_ignore_ascii_case("true"));
             let context = context.as_deref().map(parse_context).transpose()?;
             Ok(Some(EncryptionRequest::Kms {
                 key_id: key_id.filter(|id| !id.is_empty()),
                 context,
-                is_bucket_key_enabled: bucket_key,
+                is_bucket_key_enabled: uses_bucket_key,
             }))
         }
         Some(AWS_KMS_DSSE) => {
@@ -118,7 +118,7 @@ pub fn parse_for_write<T: AsRef<str>>(
 pub fn parse_customer_key<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,
     header_names: CustomerKeyHeaders,
-    is_secure: bool,
+    is_connection_secure: bool,
 ) -> Result<Option<CustomerKey>, Rejection> {
     let (algorithm, key, md5) = (
         get_header(header_names.algorithm),
@@ -134,7 +134,7 @@ pub fn parse_customer_key<T: AsRef<str>>(
              {requirement}."
         ))
     };
-    if !is_secure {
+    if !is_connection_secure {
         return Err(Rejection::new(
             "InvalidRequest",
             requirement_error("be made over a secure connection")

@@ -60,8 +60,8 @@ impl Source for KeyedSource<'_> {
 
 /// Wraps a write's authorizer, and rejects the write if the bucket's default encryption has changed
 /// since the write started. Without this check, a gateway with a stale configuration could store
-/// plaintext after a new default was acknowledged. Also checks again that the key is usable and
-/// that the requester may use it.
+/// plaintext after a new default was acknowledged. The guard also rechecks that the key is usable
+/// and that the requester may use it.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorize,
     bucket_rule_at_start: Option<&'a Option<Rule>>,

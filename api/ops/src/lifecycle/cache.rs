@@ -71,13 +71,13 @@ mod tests {
             })
         };
         let (cache, bucket) = (RulesCache::default(), BucketId(1));
-        let first = cache
+        let first_rules = cache
             .get(bucket, &settings_with_rule_id("a"))
             .expect("rules");
-        let second = cache
+        let second_rules = cache
             .get(bucket, &settings_with_rule_id("a"))
             .expect("rules");
-        assert!(Arc::ptr_eq(&first, &second));
+        assert!(Arc::ptr_eq(&first_rules, &second_rules));
         assert_eq!(
             cache
                 .get(bucket, &settings_with_rule_id("b"))

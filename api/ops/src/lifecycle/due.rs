@@ -1,4 +1,4 @@
-//! Computes expiry times. As in S3, they are rounded up to the next midnight UTC.
+//! Computes lifecycle expiry times. As in S3, they are rounded up to the next midnight UTC.
 
 use super::{Filter, Lifecycle, Rule};
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl Filter {
 }
 
 /// Returns the first midnight that is at least `days` days after `time_ms`.
-fn midnight_after(time_ms: u64, days: u32, day_length: Duration) -> u64 {
+fn expiry_midnight(time_ms: u64, days: u32, day_length: Duration) -> u64 {
     let day_length_ms = day_length_in_ms(day_length);
     time_ms
         .saturating_add(day_length_ms.saturating_mul(days.into()))
@@ -95,7 +95,7 @@ impl Lifecycle {
             let expiration = rule.expiration.as_ref()?;
             let expiry_by_age_ms = expiration
                 .days
-                .map(|days| midnight_after(object.modified_ms, days, day_length));
+                .map(|days| expiry_midnight(object.modified_ms, days, day_length));
             Some((expiry_by_age_ms.or(expiration.date_ms)?, rule))
         }))
     }
@@ -133,7 +133,7 @@ impl Lifecycle {
                 .as_ref()
                 .filter(|noncurrent| newer_version_count >= noncurrent.newer.unwrap_or(0))?;
             Some((
-                midnight_after(replaced_ms, noncurrent_expiration.days, day_length),
+                expiry_midnight(replaced_ms, noncurrent_expiration.days, day_length),
                 rule,
             ))
         }))
@@ -154,7 +154,7 @@ impl Lifecycle {
         };
         earliest_expiry(self.matching_rules(&object).filter_map(|rule| {
             Some((
-                midnight_after(created_ms, rule.abort_days?, day_length),
+                expiry_midnight(created_ms, rule.abort_days?, day_length),
                 rule,
             ))
         }))
@@ -223,18 +223,18 @@ mod tests {
             (11 * DAY_MS - 1, 1, 12),
         ] {
             assert_eq!(
-                midnight_after(modified_ms, days, DEFAULT_DAY_LENGTH),
+                expiry_midnight(modified_ms, days, DEFAULT_DAY_LENGTH),
                 expected_day * DAY_MS,
                 "{modified_ms} {days}"
             );
         }
         assert_eq!(
-            midnight_after(25_000, 1, Duration::from_secs(10)),
+            expiry_midnight(25_000, 1, Duration::from_secs(10)),
             40_000,
             "rounding must use the configured day length"
         );
         assert_eq!(
-            midnight_after(u64::MAX, u32::MAX, DEFAULT_DAY_LENGTH) / DAY_MS,
+            expiry_midnight(u64::MAX, u32::MAX, DEFAULT_DAY_LENGTH) / DAY_MS,
             u64::MAX / DAY_MS,
             "an overflow must saturate, so that the object never expires"
         );

@@ -42,7 +42,7 @@ pub struct Rule {
     /// Expiration of noncurrent versions.
     #[serde(default)]
     pub noncurrent: Option<NoncurrentExpiration>,
-    /// Number of days after its initiation at which an incomplete multipart upload is aborted.
+    /// An incomplete multipart upload is aborted this many days after it was initiated.
     #[serde(default)]
     pub abort_days: Option<u32>,
 }

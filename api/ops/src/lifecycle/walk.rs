@@ -61,8 +61,8 @@ impl ExpiryScan {
             }
         } else {
             self.pending_marker = None;
-            // Fall back to the successor's modification time where `replaced_ms` is not recorded:
-            // for delete markers, and for versions whose successor was deleted.
+            // `replaced_ms` is not recorded for delete markers, nor for versions whose successor
+            // was deleted. In those cases, use the modification time of the next newer version.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time_ms| *time_ms > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
             let has_expired = is_due(rules.noncurrent_expiry(
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use tenfour_types::{Attributes, CommandId, ETag, LeaseId, VersionId};
 
-    const DAY: Duration = Duration::from_millis(10);
+    const DAY_LENGTH: Duration = Duration::from_millis(10);
 
     /// Parses a list of versions. `k1` is a version of key `k` stored at time 1, `k1-` a delete
     /// marker, and `k1!` a version under legal hold.
@@ -135,7 +135,7 @@ mod tests {
         let mut scan = ExpiryScan::default();
         let entries = parse_entries(text).into_iter();
         let mut results: Vec<_> = entries
-            .flat_map(|entry| scan.process_entry(entry, &rules, (now_ms, DAY)))
+            .flat_map(|entry| scan.process_entry(entry, &rules, (now_ms, DAY_LENGTH)))
             .collect();
         results.push(scan.finish());
         let format_label = |(kind, entry): (&str, VersionEntry)| {

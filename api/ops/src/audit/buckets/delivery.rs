@@ -36,13 +36,13 @@ pub async fn run_delivery_loop(
     shutdown: &Notify,
 ) {
     loop {
-        let is_shutdown = tokio::select! {
+        let is_shutting_down = tokio::select! {
             () = sleep(interval) => false,
             () = logs.0.flush_needed.notified() => false,
             () = shutdown.notified() => true,
         };
         logs.flush(backend, region).await;
-        if is_shutdown {
+        if is_shutting_down {
             return;
         }
     }
@@ -50,7 +50,7 @@ pub async fn run_delivery_loop(
 
 impl BucketLogs {
     /// Stores all buffered lines. If a write fails with an access error, its lines are dropped.
-    /// After any other error, they are kept for the next flush.
+    /// After any other error, the lines are kept for the next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
             streams,
@@ -158,12 +158,12 @@ impl LogStream {
             headers,
             precondition: Precondition::None,
         };
-        let mut body = TextSource {
+        let mut source = TextSource {
             remaining: lines.as_bytes(),
             size: lines.len() as u64,
         };
         encryption
-            .store(backend, &authorizer, destination, &mut body)
+            .store(backend, &authorizer, destination, &mut source)
             .await
             .map(drop)
     }

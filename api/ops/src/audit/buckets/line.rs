@@ -12,7 +12,7 @@ use time::macros::format_description;
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[day]/[month repr:short]/[year]:[hour]:[minute]:[second] +0000");
 
-/// Subresources, and their names in Amazon's logs.
+/// Query parameters that select a subresource, each with its resource name in Amazon's logs.
 const SUBRESOURCES: [(&str, &str); 31] = [
     ("uploads", "UPLOADS"),
     ("delete", "MULTI_OBJECT_DELETE"),
@@ -92,7 +92,7 @@ pub struct AccessLogEntry<'a> {
 
 impl AccessLogEntry<'_> {
     pub(super) fn format_line(&self, owner: &str, bucket: &str) -> String {
-        let time = datetime_from_ms(self.time_ms)
+        let formatted_time = datetime_from_ms(self.time_ms)
             .format(TIME_FORMAT)
             .unwrap_or_default();
         let format_number =
@@ -111,7 +111,7 @@ impl AccessLogEntry<'_> {
         // always `-`.
         let _ = writeln!(
             line,
-            "{} {} [{time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
+            "{} {} [{formatted_time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
              {} {} - -",
             escape_unquoted(Some(owner)),
             escape_unquoted(Some(bucket)),
@@ -168,17 +168,17 @@ fn escape_field(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<
     if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
-    let mut out = String::with_capacity(text.len() + 8);
+    let mut escaped = String::with_capacity(text.len() + 8);
     for character in text.chars() {
         if needs_escape(character) {
             for byte in character.encode_utf8(&mut [0; 4]).bytes() {
-                let _ = write!(out, "%{byte:02X}");
+                let _ = write!(escaped, "%{byte:02X}");
             }
         } else {
-            out.push(character);
+            escaped.push(character);
         }
     }
-    Cow::Owned(out)
+    Cow::Owned(escaped)
 }
 
 /// Returns the operation's name in Amazon's log format, such as `REST.GET.OBJECT`.

@@ -57,7 +57,7 @@ pub enum LogKeyFormat {
 
 impl LogTarget {
     /// Returns the log target in a bucket's settings. The outer `Option` is `None` if logging is
-    /// not configured. The inner one is `None` if the configuration cannot be parsed.
+    /// not configured. The inner `Option` is `None` if the configuration cannot be parsed.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
         let text = settings.documents.get(LOGGING_DOCUMENT)?;
         Some(
@@ -80,10 +80,10 @@ struct LogStream {
 
 /// The buffer of undelivered access log lines of all buckets. Clones share the buffer.
 #[derive(Clone, Default)]
-pub struct BucketLogs(Arc<Shared>);
+pub struct BucketLogs(Arc<SharedBuffer>);
 
 #[derive(Default)]
-struct Shared {
+struct SharedBuffer {
     pending: Mutex<PendingLines>,
     /// Notified when a stream reaches `FLUSH_THRESHOLD_BYTES`.
     flush_needed: Notify,
@@ -110,9 +110,9 @@ pub struct BucketLog {
 impl BucketLogs {
     /// Creates an empty buffer that counts dropped lines in `dropped_lines`.
     pub fn new(dropped_lines: Arc<AtomicU64>) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(SharedBuffer {
             dropped_lines,
-            ..Shared::default()
+            ..SharedBuffer::default()
         }))
     }
 
