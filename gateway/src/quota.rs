@@ -5,7 +5,7 @@
 //!
 //! A bucket's quota is also enforced exactly at commit. Each metadata group has a share of the
 //! quota, and rejects commits that exceed that share. The gateway then rebalances the shares, and
-//! rejects the write only if all groups together have too little left.
+//! rejects the write only if all groups together have too little quota left.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -34,11 +34,11 @@ fn has_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool 
     bucket_name
         .and_then(|name| config.buckets.get(name))
         .is_none_or(|bucket| {
-            let bucket_is_limited = config
+            let has_bucket_quota = config
                 .settings
                 .get(&bucket.id)
                 .is_some_and(|settings| limits_storage(Quota::from_settings(settings)));
-            bucket_is_limited || limits_storage(owner_quota_from_config(config, &bucket.owner))
+            has_bucket_quota || limits_storage(owner_quota_from_config(config, &bucket.owner))
         })
 }
 
@@ -59,8 +59,8 @@ struct PendingWrite<'a> {
     authorizer: &'a dyn Authorize,
     destination: &'a Destination,
     bucket: &'a AuthorizedBucket,
-    /// The usage that must fit within the quota. For a part, this includes one object, even though
-    /// the part adds an object only once its upload is completed.
+    /// The usage that must fit within the quota. For a part, this counts one object, although that
+    /// object is added only when the upload is completed.
     required_usage: Usage,
 }
 
@@ -75,7 +75,7 @@ impl Gateway {
     ) -> Result<(), WriteError> {
         let cached_version = self.metadata().config().version;
         let result = self
-            .check_cached_quotas(authorizer, destination, size)
+            .check_quotas_in_cached_config(authorizer, destination, size)
             .await;
         let is_rejected = matches!(
             result,
@@ -89,13 +89,13 @@ impl Gateway {
                 .is_ok_and(|config| config.version > cached_version)
         {
             return self
-                .check_cached_quotas(authorizer, destination, size)
+                .check_quotas_in_cached_config(authorizer, destination, size)
                 .await;
         }
         result
     }
 
-    async fn check_cached_quotas(
+    async fn check_quotas_in_cached_config(
         &self,
         authorizer: &dyn Authorize,
         destination: &Destination,
@@ -339,8 +339,8 @@ impl Gateway {
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         );
-        // Rebalance for one request at a time, since one rebalancing may be enough for the waiting
-        // requests too.
+        // Rebalance for one request at a time, since one rebalancing may also free enough quota for
+        // the waiting requests.
         let sample_slot = self.shared.usage_cache.entry(scope.clone());
         let _guard = sample_slot.lock().await;
         match self
@@ -440,7 +440,7 @@ mod tests {
             };
             config.buckets.insert(name, bucket);
         }
-        let is_limited = |config: &Config, name: &str| {
+        let has_quota = |config: &Config, name: &str| {
             has_storage_quota(config, Some(&BucketName::new(name).unwrap()))
         };
         let documents = [(Quota::BUCKET_DOCUMENT.to_owned(), "bytes=5".to_owned())]
@@ -453,7 +453,7 @@ mod tests {
                 ..BucketSettings::default()
             }),
         );
-        assert!(is_limited(&config, "photos") && !is_limited(&config, "films"));
+        assert!(has_quota(&config, "photos") && !has_quota(&config, "films"));
         let user_quotas = [("ann", "buckets=5"), ("bob", "objects=5")];
         let documents = user_quotas
             .map(|(key, text)| (Quota::user_document(key), text.to_owned()))
@@ -463,9 +463,9 @@ mod tests {
             documents,
             ..Identities::default()
         });
-        assert!(is_limited(&config, "songs") && !is_limited(&config, "films"));
+        assert!(has_quota(&config, "songs") && !has_quota(&config, "films"));
         assert!(
-            is_limited(&config, "new"),
+            has_quota(&config, "new"),
             "an unknown bucket may have a quota"
         );
     }

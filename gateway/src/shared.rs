@@ -60,7 +60,7 @@ pub(crate) struct Shared {
 #[derive(Default)]
 pub(crate) struct LeaseRenewal {
     is_running: AtomicBool,
-    /// The last lease that was ended, and when that was noticed.
+    /// The last lease that the cluster ended, and when this gateway noticed the loss.
     last_lost_lease: Mutex<Option<(LeaseId, Instant)>>,
 }
 
@@ -89,16 +89,16 @@ impl Shared {
                 .is_running
                 .store(false, Ordering::Release);
         }
-        let state = self.clone();
+        let shared = self.clone();
         tokio::spawn(async move {
-            state.log_lost_lease(ended_lease);
-            match state.metadata.acquire_lease(&state.name).await {
-                Ok(lease) => state.lease.store(Arc::new(lease)),
+            shared.log_lost_lease(ended_lease);
+            match shared.metadata.acquire_lease(&shared.name).await {
+                Ok(lease) => shared.lease.store(Arc::new(lease)),
                 Err(error) => {
                     tracing::warn!(%error, "failed to acquire a new gateway lease from the metadata service");
                 }
             }
-            state
+            shared
                 .lease_renewal
                 .is_running
                 .store(false, Ordering::Release);

@@ -4,8 +4,8 @@
 //! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
 //! is copied only once, by the source, into the stripe's memory. Each shard has its own buffer,
 //! held until its node has accepted the shard, so a hung node pins only its own shard of each
-//! stripe. Omitted shards have no buffer, so a buffer's position equals its shard's index only for
-//! data shards.
+//! stripe. The shards that a shortened stripe omits have no buffer, so a buffer's position equals
+//! its shard's index only for data shards.
 
 mod encoding;
 
@@ -17,15 +17,16 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes};
 use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId};
 
-/// Each shard starts this many bytes further into its buffer than the previous shard. If all 14 had
-/// the same alignment modulo 4 KiB, they would evict each other from the L1 cache during encoding.
+/// Each shard starts this many bytes further into its buffer than the previous shard. If all 14
+/// shards had the same alignment modulo 4 KiB, they would evict each other from the L1 cache during
+/// encoding.
 const STAGGER_BYTES: usize = 256;
 /// Shards shorter than this are not staggered. They fit in the cache anyway, and an offset could
 /// make a one-page record span two pages.
 const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 
-/// Data is copied in chunks of this size. For larger copies glibc uses `rep movsb`, which on AMD
-/// CPUs takes twice as long to copy freshly encrypted data as the encryption itself took.
+/// Data is copied in chunks of this size. For larger copies glibc uses `rep movsb`. On AMD CPUs,
+/// copying freshly encrypted data with that instruction takes twice as long as encrypting the data.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
@@ -52,7 +53,7 @@ pub(crate) struct StripeBuilder {
     filled_bytes: usize,
 }
 
-/// All shards, without their headers.
+/// A stripe whose parity and checksums are computed, but whose shard headers are not written yet.
 pub(crate) struct EncodedStripe {
     shards: Vec<Buffer>,
     geometry: StripeGeometry,
@@ -61,7 +62,8 @@ pub(crate) struct EncodedStripe {
     digests: [Digest; TOTAL_SHARDS],
 }
 
-/// All records in wire format, each with the header for its first-choice disk. Immutable.
+/// An immutable stripe whose shard records are ready to send. Each record's header names the disk
+/// that the shard is first sent to.
 pub(crate) struct AddressedStripe {
     records: [Option<Frozen>; TOTAL_SHARDS],
     geometry: StripeGeometry,
@@ -156,8 +158,8 @@ impl StripeBuilder {
         }
     }
 
-    /// Shrinks the stripe to the data received so far, which is laid out again for the smaller
-    /// geometry.
+    /// Shrinks the stripe to the data received so far, and redistributes that data over the shorter
+    /// shards.
     pub(crate) fn truncate(mut self) -> Option<Self> {
         let geometry = StripeGeometry::with_shape(self.filled_bytes, self.geometry.shape)?;
         let mut bytes = Vec::with_capacity(self.filled_bytes);
@@ -208,7 +210,7 @@ impl EncodedStripe {
         self.geometry.shape
     }
 
-    fn object_bytes(&self) -> impl Iterator<Item = &[u8]> {
+    fn object_slices(&self) -> impl Iterator<Item = &[u8]> {
         self.shards
             .iter()
             .enumerate()
@@ -231,7 +233,7 @@ impl EncodedStripe {
     /// Extends a running CRC-64/NVME over this stripe's object data, using the block checksums. The
     /// data itself is read only for blocks that contain padding.
     pub(crate) fn object_crc64(&self, initial_crc: u64) -> u64 {
-        self.object_bytes().zip(self.block_checksums.iter()).fold(
+        self.object_slices().zip(self.block_checksums.iter()).fold(
             initial_crc,
             |running_crc, (bytes, block_checksums)| {
                 let is_padded = bytes.len() < self.geometry.shard_bytes;
@@ -415,7 +417,7 @@ mod tests {
         let encoded_stripe = builder
             .encode(STRIPE_ID, &*tenfour_erasure::best())
             .unwrap();
-        let object_data: Vec<u8> = encoded_stripe.object_bytes().flatten().copied().collect();
+        let object_data: Vec<u8> = encoded_stripe.object_slices().flatten().copied().collect();
         assert!(
             object_data
                 .iter()
@@ -511,14 +513,14 @@ mod tests {
             let bytes: Vec<u8> = (0..data_bytes)
                 .map(|offset| (offset * 7 % 251) as u8)
                 .collect();
-            let (mut planned_stripe, mut truncated_stripe) =
+            let (mut exact_size_stripe, mut truncated_stripe) =
                 (new_builder(data_bytes), new_builder(10 << 20));
-            planned_stripe.append(&bytes);
+            exact_size_stripe.append(&bytes);
             truncated_stripe.append(&bytes);
             let truncated_stripe = truncated_stripe.truncate().unwrap();
             assert!(truncated_stripe.is_full());
-            let [planned_stripe, truncated_stripe] =
-                [planned_stripe, truncated_stripe].map(|builder| {
+            let [exact_size_stripe, truncated_stripe] =
+                [exact_size_stripe, truncated_stripe].map(|builder| {
                     let encoded_stripe = builder
                         .encode(STRIPE_ID, &*tenfour_erasure::best())
                         .unwrap();
@@ -529,7 +531,7 @@ mod tests {
             assert_eq!(truncated_stripe.data_bytes() as usize, data_bytes);
             for index in ShardIndex::all() {
                 assert!(
-                    planned_stripe.record(index).unwrap()[..]
+                    exact_size_stripe.record(index).unwrap()[..]
                         == truncated_stripe.record(index).unwrap()[..],
                     "{index}"
                 );

@@ -14,7 +14,7 @@ const CACHED_SCOPES_MAX: usize = 4096;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum QuotaScope {
     Bucket(BucketId),
-    /// Identified by access key.
+    /// A bucket owner, identified by access key.
     Owner(String),
 }
 

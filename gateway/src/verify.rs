@@ -42,7 +42,7 @@ impl Gateway {
         }
         let requests = shards_by_node
             .iter()
-            .map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
+            .map(|(node, shards)| verify_shards_on_node(&self.shared.nodes, *node, shards));
         let mut intact_flags = vec![[false; 14]; stripe_rows.len()];
         for (row_position, index) in join_all(requests).await.into_iter().flatten() {
             if let Some(flags) = intact_flags.get_mut(row_position) {
@@ -57,7 +57,7 @@ impl Gateway {
 }
 
 /// Returns the shards that the node confirms to be intact.
-async fn intact_shards(
+async fn verify_shards_on_node(
     nodes: &Nodes,
     node: NodeId,
     shards: &[(usize, ShardRef)],

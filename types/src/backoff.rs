@@ -9,7 +9,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backoff {
     initial_delay: Duration,
-    max: Duration,
+    max_delay: Duration,
     current_limit: Duration,
 }
 
@@ -18,7 +18,7 @@ impl Backoff {
     pub const fn new(initial_delay: Duration, max_delay: Duration) -> Self {
         Self {
             initial_delay,
-            max: max_delay,
+            max_delay,
             current_limit: initial_delay,
         }
     }
@@ -27,7 +27,7 @@ impl Backoff {
     /// doubles the limit. `random` must be uniformly distributed.
     pub fn next_delay(&mut self, random: u32) -> Duration {
         let limit: Duration = self.current_limit;
-        self.current_limit = (limit * 2).min(self.max);
+        self.current_limit = (limit * 2).min(self.max_delay);
         limit / 2 + jitter(limit / 2, random)
     }
 
@@ -62,10 +62,10 @@ mod tests {
     #[test]
     fn jitter_spreads_simultaneous_retries() {
         let second = Duration::from_secs(1);
-        let half = jitter(second, u32::MAX / 2);
+        let half_second = jitter(second, u32::MAX / 2);
         assert!(
-            half > second * 49 / 100 && half < second * 51 / 100,
-            "{half:?}"
+            half_second > second * 49 / 100 && half_second < second * 51 / 100,
+            "{half_second:?}"
         );
         assert_eq!(
             (jitter(second, 0), jitter(second, u32::MAX)),

@@ -61,15 +61,18 @@ pub enum Bug {
     LastPackageFlagNotAuthenticated,
     /// A metadata replica stays in service after the core task of one of its Raft groups has died.
     DeadRaftCoreIgnored,
-    /// A reader takes a lost data shard of a shortened stripe for an omitted one, and returns zeros.
+    /// A reader mistakes a lost data shard of a shortened stripe for an omitted shard, and returns
+    /// zeros.
     LostShardIsZero,
-    /// The memory of a loaded object is reused for another while clients still read it.
+    /// The memory of an object that was loaded for one-sided reads is reused for another object
+    /// while clients still read that memory.
     LoadedCopyReused,
-    /// A handle stays open after its user has lost the right to read the object.
+    /// An object handle stays open after its user has lost permission to read the object.
     HandleOutlivesRight,
     /// In a direct read, a node sends a chunk without verifying its blocks.
     DirectReadUnverified,
-    /// In a direct read, a client takes a chunk back without revoking its node's grant.
+    /// In a direct read, a client has a chunk reassigned without revoking the grant of the chunk's
+    /// original node.
     DirectGrantNotRevoked,
 }
 

@@ -1,4 +1,5 @@
-//! Direct reads: nodes write an object's bytes into the client's memory, on a gateway's order.
+//! Direct reads: nodes write an object's bytes into the client's memory, when a gateway instructs
+//! them to.
 //!
 //! The unit is a *chunk*: the requested bytes that one data shard holds. This module has the types
 //! that the native protocol ([`crate::native`]) and the shard service ([`crate::shard_service`])
@@ -9,7 +10,8 @@ use crate::{NodeId, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How long after reporting that a chunk is ready a node may start to write it to a DC target.
+/// Time within which a node may start writing a chunk to a dynamically connected (DC) target. It is
+/// measured from the node's report that the chunk is ready.
 pub const READY_LEASE: Duration = Duration::from_secs(1);
 /// Time after which a node aborts a write to a DC target.
 pub const DC_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -18,8 +20,9 @@ pub const NODE_ENDPOINTS_MAX: usize = 16;
 
 const TICKET_CONTEXT: &str = "tenfour direct read ticket v1";
 
-/// Admits a client to the nodes' client listeners. It allows nothing else: a node accepts no
-/// requests there, and sends only what a gateway orders for the ticket's session.
+/// Allows a client to connect to the nodes' client listeners, and nothing else. A node accepts no
+/// requests on such a connection, and sends only the chunks that a gateway requests for the
+/// ticket's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ticket {
     /// Random id of the client's session with its gateway.
@@ -46,7 +49,7 @@ impl Ticket {
         }
     }
 
-    /// Whether a holder of `cluster_key` issued the ticket, and it has not expired.
+    /// Whether the ticket was issued with `cluster_key` and has not expired.
     pub fn is_valid(&self, cluster_key: &[u8; 32], now_s: u64) -> bool {
         let expected = Self::issue(cluster_key, self.session, self.expires_s);
         // `Hash` compares in constant time.
@@ -58,8 +61,8 @@ impl Ticket {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Admission {
     pub node: NodeId,
-    /// Random id of the connection. The client names it to the gateway in an authenticated
-    /// message, so nothing is ever sent to someone who merely replays the ticket.
+    /// Random id of the connection. The client sends this id to the gateway in an authenticated
+    /// message, so an attacker who merely replays the ticket receives no data.
     pub connection: u64,
 }
 
@@ -71,7 +74,7 @@ impl Wire for Admission {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Offer {
     pub ticket: Ticket,
-    /// Shorter ranges always pass through the gateway.
+    /// Minimum length of a direct read. Shorter ranges always pass through the gateway.
     pub min_bytes: u64,
 }
 
@@ -111,7 +114,7 @@ pub enum DigestKind {
     Crc64,
 }
 
-/// A gateway's order to a node: verify these bytes, and write them to a client.
+/// A gateway's request to a node: verify these bytes, and write them to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Delivery {
     pub shard: ShardRef,
@@ -127,14 +130,16 @@ pub struct Delivery {
 /// The client memory that receives a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Destination {
-    /// A grant of a native client, which revokes it if the node is late.
+    /// Memory granted by a native protocol client. The client revokes the grant if the node is too
+    /// slow.
     Connection {
         session: u64,
         connection: u64,
         remote: Remote,
     },
-    /// Memory behind a DC target. Its key cannot be revoked, so the node only reports that it is
-    /// ready, and writes after [`crate::shard_service::ToNode::StartWrite`].
+    /// Memory behind a DC target. The memory's key cannot be revoked, so the node first reports
+    /// that the chunk is ready, and writes only after receiving
+    /// [`crate::shard_service::ToNode::StartWrite`].
     DcTarget(DcMemory),
 }
 
@@ -158,7 +163,7 @@ pub enum DeliveryError {
     NotConnected,
     #[error("the write to the client failed")]
     WriteFailed,
-    #[error("the order to write arrived after the node had discarded the chunk")]
+    #[error("the request to start the direct write arrived after the node had discarded the chunk")]
     Expired,
 }
 

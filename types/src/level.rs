@@ -3,8 +3,8 @@
 //!
 //! Every process reports the newest level that it supports. The cluster's level is raised once all
 //! processes support a newer level. The level is never lowered, because older processes may be
-//! unable to read the data stored since. A feature is used only after the cluster has reached that
-//! feature's level.
+//! unable to read the data that was stored at the higher level. A feature is used only after the
+//! cluster has reached that feature's level.
 //!
 //! Level 2 is release d270f17 and level 3 is release be64bb09. Both are frozen; new features go
 //! into level 4.
@@ -116,18 +116,19 @@ pub const ENCRYPT_IN_PLACE_LEVEL: Level = Level(4);
 pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 
 /// From this level on, stripes may be shortened ([`Shape`](crate::Shape)). Writers need not check
-/// it: the cluster map allows no other shape than 10+4 before.
+/// this level, because below it the cluster map allows only 10+4.
 pub const SHORTENED_STRIPES: Level = Level(4);
 
 /// From this level on, a gateway may look up many objects with one query, and fetch from many
 /// shards with one message ([`ToNode::FetchMany`](crate::shard_service::ToNode::FetchMany)).
 pub const BATCHED_READS_LEVEL: Level = Level(4);
 
-/// From this level on, buckets may be linked to other S3 stores, and versions may have the ids of
-/// such a store ([`ForeignId`](crate::ForeignId)).
+/// From this level on, buckets may be linked to other S3 stores, and versions may keep the ids that
+/// such a store assigned ([`ForeignId`](crate::ForeignId)).
 pub const REMOTES_LEVEL: Level = Level(4);
 
-/// From this level on, gateways may order nodes to write to clients ([`crate::direct`]).
+/// From this level on, gateways may instruct nodes to write directly to clients
+/// ([`crate::direct`]).
 pub const DIRECT_READS_LEVEL: Level = Level(4);
 
 /// The number of variants that a sent or stored enum had at each released level, starting with
@@ -182,10 +183,10 @@ mod tests {
             Sample::Newer(vec![9; 99]),
             Sample::Newest,
         ];
-        let levels =
+        let sample_levels =
             |counts: VariantCounts| samples.each_ref().map(|value| counts.level_of(value).0);
-        assert_eq!(levels(VariantCounts(&[3])), [1, 1, 1]);
-        assert_eq!(levels(VariantCounts(&[1])), [1, 2, 2]);
-        assert_eq!(levels(VariantCounts(&[1, 2])), [1, 2, 3]);
+        assert_eq!(sample_levels(VariantCounts(&[3])), [1, 1, 1]);
+        assert_eq!(sample_levels(VariantCounts(&[1])), [1, 2, 2]);
+        assert_eq!(sample_levels(VariantCounts(&[1, 2])), [1, 2, 3]);
     }
 }

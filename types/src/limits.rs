@@ -75,8 +75,8 @@ pub const BUCKET_ALLOWANCE_BYTES: usize = 16 << 10;
 /// Maximum total size of one owner's bucket settings, bytes, not counting the first
 /// [`BUCKET_ALLOWANCE_BYTES`] of each bucket.
 pub const OWNER_SETTINGS_BYTES_MAX: u64 = 32 << 20;
-/// Like [`OWNER_SETTINGS_BYTES_MAX`], but for root, which owns the buckets of all IAM users and
-/// roles.
+/// Like [`OWNER_SETTINGS_BYTES_MAX`], but for the root user, which owns the buckets of all IAM
+/// users and roles.
 pub const ROOT_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 
 /// Largest Raft entry, bytes.

@@ -62,15 +62,15 @@ mod tests {
 
     #[test]
     fn line_is_logged_immediately_then_once_a_minute() {
-        let (mut limiter, start) = (LogLimiter::default(), Instant::now());
+        let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
         // Twenty times a second for three minutes.
-        let times = (0..3_600u64).map(|i| start + Duration::from_millis(50 * i));
+        let times = (0..3_600u64).map(|i| started_at + Duration::from_millis(50 * i));
         let suppressed_counts: Vec<u64> = times
             .filter_map(|now| limiter.admit("wrong key", now))
             .collect();
         assert_eq!(suppressed_counts, [0, 1_199, 1_199]);
         assert_eq!(
-            limiter.admit("another", start),
+            limiter.admit("another", started_at),
             Some(0),
             "lines are limited independently"
         );
@@ -78,14 +78,14 @@ mod tests {
 
     #[test]
     fn distinct_lines_are_also_limited() {
-        let (mut limiter, start) = (LogLimiter::default(), Instant::now());
+        let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
         let logged_count = (0..10_000)
-            .filter(|line| limiter.admit(&format!("{line}"), start).is_some())
+            .filter(|line| limiter.admit(&format!("{line}"), started_at).is_some())
             .count();
         assert_eq!(logged_count, TRACKED_LINES_MAX + 1);
-        assert_eq!(limiter.admit("0", start + REPEAT_INTERVAL), Some(0));
+        assert_eq!(limiter.admit("0", started_at + REPEAT_INTERVAL), Some(0));
         assert_eq!(
-            limiter.admit("new", start + REPEAT_INTERVAL),
+            limiter.admit("new", started_at + REPEAT_INTERVAL),
             Some(0),
             "old lines are evicted"
         );

@@ -76,14 +76,14 @@ impl HistogramSnapshot {
         let rank = self.count() as f64 * fraction;
         let (mut cumulative_count, mut lower_bound) = (0.0, 0);
         for (count, bound) in self.counts.iter().zip(BOUNDS_MICROS) {
-            let bucket_count = *count as f64;
-            if bucket_count > 0.0 && cumulative_count + bucket_count >= rank {
-                let bucket_fraction = (rank - cumulative_count) / bucket_count;
+            let samples_in_bucket = *count as f64;
+            if samples_in_bucket > 0.0 && cumulative_count + samples_in_bucket >= rank {
+                let bucket_fraction = (rank - cumulative_count) / samples_in_bucket;
                 return Some(
                     (lower_bound as f64 + (bound - lower_bound) as f64 * bucket_fraction) / 1e6,
                 );
             }
-            (cumulative_count, lower_bound) = (cumulative_count + bucket_count, bound);
+            (cumulative_count, lower_bound) = (cumulative_count + samples_in_bucket, bound);
         }
         (self.count() > 0).then_some(lower_bound as f64 / 1e6)
     }
@@ -199,13 +199,19 @@ mod tests {
 
     #[test]
     fn snapshot_delta_handles_process_restart() {
-        let (old, new) = (Histogram::default(), Histogram::default());
-        (0..5).for_each(|_| old.record(Duration::from_secs(1)));
-        new.record(Duration::from_secs(2));
-        assert_eq!(new.snapshot().since(&old.snapshot()), new.snapshot());
-        let mut merged = new.snapshot();
-        merged.add(&old.snapshot());
+        let (old_histogram, new_histogram) = (Histogram::default(), Histogram::default());
+        (0..5).for_each(|_| old_histogram.record(Duration::from_secs(1)));
+        new_histogram.record(Duration::from_secs(2));
+        assert_eq!(
+            new_histogram.snapshot().since(&old_histogram.snapshot()),
+            new_histogram.snapshot()
+        );
+        let mut merged = new_histogram.snapshot();
+        merged.add(&old_histogram.snapshot());
         assert_eq!((merged.count(), merged.seconds()), (6, 7.0));
-        assert_eq!(merged.since(&old.snapshot()), new.snapshot());
+        assert_eq!(
+            merged.since(&old_histogram.snapshot()),
+            new_histogram.snapshot()
+        );
     }
 }

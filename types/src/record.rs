@@ -38,7 +38,7 @@ pub const RECORD_BYTES_MAX: usize = record_bytes(SHARD_BYTES_MAX);
 
 const STAMP_MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
-const HEADER_CRC_OFFSET: usize = 56;
+const CRC_OFFSET: usize = 56;
 const DIGEST_CONTEXT: &str = "tenfour 2026 shard digest v1";
 
 /// Returns the size of everything that precedes the payload in a record: stamp, header, block table
@@ -214,7 +214,7 @@ impl Stamp {
     /// [`STAMP_BYTES`].
     #[must_use]
     pub fn write(&self, crc64: impl Fn(&[u8]) -> u64, record: &mut [u8]) -> bool {
-        let Some(dest) = record.first_chunk_mut::<STAMP_BYTES>() else {
+        let Some(destination) = record.first_chunk_mut::<STAMP_BYTES>() else {
             return false;
         };
         let mut stamp = [0; STAMP_BYTES];
@@ -225,7 +225,7 @@ impl Stamp {
         copy_at(&mut stamp, 24, &self.record_bytes.to_le_bytes());
         copy_at(&mut stamp, 28, &self.offset.to_le_bytes());
         write_crc(&mut stamp, crc64);
-        *dest = stamp;
+        *destination = stamp;
         true
     }
 
@@ -272,17 +272,17 @@ impl Stamp {
 /// Copies `bytes` into `out` at `offset`. Bytes that do not fit are dropped, which never happens
 /// with the fixed offsets that the callers use.
 fn copy_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
-    for (dest, byte) in out.iter_mut().skip(offset).zip(bytes) {
-        *dest = *byte;
+    for (destination, byte) in out.iter_mut().skip(offset).zip(bytes) {
+        *destination = *byte;
     }
 }
 
 fn write_crc(block: &mut [u8; 64], crc64: impl Fn(&[u8]) -> u64) {
-    let (body, crc) = block.split_at_mut(HEADER_CRC_OFFSET);
+    let (body, crc) = block.split_at_mut(CRC_OFFSET);
     crc.copy_from_slice(&crc64(body).to_le_bytes());
 }
 
 fn verify_crc(block: Option<&[u8]>, crc64: impl Fn(&[u8]) -> u64) -> Option<&[u8]> {
-    let (body, crc) = block?.split_at_checked(HEADER_CRC_OFFSET)?;
+    let (body, crc) = block?.split_at_checked(CRC_OFFSET)?;
     (crc64(body).to_le_bytes() == crc).then_some(body)
 }

@@ -2,7 +2,8 @@
 //!
 //! A *shortened* stripe stores the first *k* data shards and all four parity shards. The other data
 //! shards are *omitted*: they are zeros by definition, and are never stored, sent or read. Shards
-//! keep their indexes, so every shape uses the same code and survives the loss of any four shards.
+//! keep their indexes, so every shape uses the same erasure code and survives the loss of any four
+//! shards.
 
 use crate::ShardIndex;
 use crate::limits::{
@@ -12,10 +13,10 @@ use crate::record::record_bytes;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// The weight of one shard's message, flush and index entry, in bytes of disk space. It decides how
-/// much padding [`Shape::cheapest`] accepts to save a write. It must be below 16 KiB, or an object
-/// of 4 KiB would take 40 KiB as 1+4, where the record header forces a second block, instead of
-/// 24 KiB as 2+4.
+/// The cost of writing one shard (a message, a flush and an index entry), expressed as bytes of
+/// disk space. It determines how much padding [`Shape::cheapest`] accepts to save a write. The
+/// value must be below 16 KiB. Otherwise a 4 KiB object would be stored as 1+4 (40 KiB, since the
+/// record header pushes each shard into a second block) instead of 2+4 (24 KiB).
 const WRITE_COST_BYTES: usize = 12 << 10;
 
 /// The number of data shards that a stripe stores, from 1 to 10. Wider shapes compare as greater.
@@ -88,13 +89,13 @@ impl Shape {
     }
 
     /// Returns the shape among `shapes` that stores `data_bytes` at the lowest cost in writes and
-    /// disk space. It never takes more space than the widest one.
+    /// disk space. The result never takes more space than the widest of `shapes`.
     pub fn cheapest(shapes: &RangeInclusive<Self>, data_bytes: usize) -> Self {
-        let widest = *shapes.end();
+        let widest_shape = *shapes.end();
         let is_candidate = |shape: &Self| {
             shapes.contains(shape)
                 && data_bytes <= shape.data_bytes_max()
-                && shape.disk_bytes(data_bytes) <= widest.disk_bytes(data_bytes)
+                && shape.disk_bytes(data_bytes) <= widest_shape.disk_bytes(data_bytes)
         };
         let cost = |shape: &Self| {
             let disk_bytes = shape.disk_bytes(data_bytes);
@@ -106,7 +107,7 @@ impl Shape {
         Self::all()
             .filter(is_candidate)
             .min_by_key(cost)
-            .unwrap_or(widest)
+            .unwrap_or(widest_shape)
     }
 }
 

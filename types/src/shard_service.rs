@@ -12,8 +12,8 @@
 //! [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested with
 //! [`ToNode::Reconstruct`], and delivered in the same way.
 //!
-//! **Direct reads** ([`crate::direct`]): a gateway orders a node to write a range of a shard to an
-//! external client ([`ToNode::Deliver`]).
+//! **Direct reads** ([`crate::direct`]): a gateway instructs a node to write a range of a shard to
+//! an external client ([`ToNode::Deliver`]).
 //!
 //! **Restoring lost metadata** from the backups on the nodes' disks needs only listing
 //! ([`ToNode::ListCopies`]) and fetching. Without metadata, the restore tool does not know which
@@ -201,14 +201,17 @@ pub enum ToNode {
     FetchMany {
         /// Echoed in the response.
         request: u32,
-        /// The sender must choose them so that the block tables of their shards fit in one message.
+        /// The sender must limit the ranges so that the block tables of their shards fit in one
+        /// response.
         ranges: Vec<BlockRange>,
-        /// Receives the ranges one after the other; exactly as long as all of them together.
+        /// Destination of the WRITE, which receives the ranges back to back. Its length must equal
+        /// their total length.
         destination: Remote,
     },
-    /// Asks how the node reaches external clients. Like the next two, needs feature level 4.
+    /// Asks how the node reaches external clients. This request, `Deliver` and `StartWrite` need
+    /// feature level 4.
     ClientAccess { request: u32 },
-    /// Orders the node to write a chunk to an external client.
+    /// Instructs the node to write a chunk to an external client.
     Deliver { request: u32, delivery: Delivery },
     /// Lets the node write a chunk that it has reported as ready for a DC target.
     StartWrite {
@@ -284,8 +287,9 @@ pub enum FromNode {
     },
     /// Response to `ClientAccess`.
     ClientAccess { request: u32, access: ClientAccess },
-    /// Response to `Deliver` and `StartWrite`, with the chunk's digest. The chunk is in the client's
-    /// memory, except after a `Deliver` for a DC target: then it is ready to be written.
+    /// Response to `Deliver` and `StartWrite`, with the chunk's digest. On success, the chunk is in
+    /// the client's memory. The exception is a `Deliver` for a DC target, after which the chunk is
+    /// only ready to be written.
     Delivered {
         request: u32,
         result: Result<[u8; 32], DeliveryError>,

@@ -13,9 +13,9 @@ use std::fmt;
 use std::ops::{Bound, Index, RangeBounds};
 use std::sync::Arc;
 
-/// A node with more slots is split.
+/// A node with more than this many slots is split.
 const SLOTS_MAX: usize = 32;
-/// A node with fewer slots is merged with a sibling.
+/// A node with fewer than this many slots is merged with a sibling.
 const SLOTS_MIN: usize = SLOTS_MAX / 4;
 
 /// An ordered map that is cheap to clone and to compare with its clones.
@@ -84,7 +84,7 @@ impl<K, V> Slot<K, V> {
 }
 
 /// Returns the position of the only slot that can contain `key`.
-fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
+fn slot_position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
     slots
         .partition_point(|slot| K::borrow(&slot.key) <= key)
         .saturating_sub(1)
@@ -150,7 +150,7 @@ fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> 
 /// Removes `key`, which must be in the subtree, and returns its value.
 fn remove<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
     let slots = Arc::make_mut(node);
-    let index = position(slots, key);
+    let index = slot_position(slots, key);
     match &mut slots[index].content {
         Content::Node(child) => {
             let old_value = remove(child, key);
@@ -202,7 +202,7 @@ impl<K: Ord, V> SharedMap<K, V> {
     {
         let mut slots = &self.root[..];
         loop {
-            let slot = slots.get(position(slots, key))?;
+            let slot = slots.get(slot_position(slots, key))?;
             match &slot.content {
                 Content::Node(child) => slots = child,
                 Content::Value(value) => return (K::borrow(&slot.key) == key).then_some(&**value),
@@ -221,7 +221,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         let mut node = &mut self.root;
         loop {
             let slots = Arc::make_mut(node);
-            let index = position(slots, key);
+            let index = slot_position(slots, key);
             match &mut slots[index].content {
                 Content::Node(child) => node = child,
                 Content::Value(value) => return Some(Arc::make_mut(value)),
@@ -296,7 +296,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         let mut iter = self.iter();
         if let Bound::Included(start) | Bound::Excluded(start) = range.start_bound() {
             while let Some(slots) = iter.path.pop() {
-                let rest = &slots[position(slots, start)..];
+                let rest = &slots[slot_position(slots, start)..];
                 iter.path.push(rest);
                 match rest.first() {
                     Some(Slot {
@@ -340,7 +340,7 @@ impl<K: Ord, V> SharedMap<K, V> {
                         Ordering::Equal => (Some(left_slot), Some(right_slot)),
                         Ordering::Greater => (None, Some(right_slot)),
                     },
-                    unpaired => unpaired,
+                    unpaired_slots => unpaired_slots,
                 };
                 let is_node = |slot: Option<&Slot<K, V>>| {
                     matches!(

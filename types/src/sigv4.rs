@@ -181,7 +181,7 @@ pub fn trailer_string_to_sign(
 pub fn canonical_query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let encoded_pairs = parameters
         .into_iter()
-        .map(|(name, value)| (encode(name, b""), encode(value, b"")));
+        .map(|(name, value)| (percent_encode(name, b""), percent_encode(value, b"")));
     let mut pairs: Vec<_> = encoded_pairs.collect();
     pairs.sort_unstable();
     pairs
@@ -193,10 +193,10 @@ pub fn canonical_query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a st
 
 /// Percent-encodes everything except unreserved characters and slashes.
 pub fn encode_path(path: &str) -> String {
-    encode(path, b"/")
+    percent_encode(path, b"/")
 }
 
-fn encode(text: &str, unescaped_bytes: &[u8]) -> String {
+fn percent_encode(text: &str, unescaped_bytes: &[u8]) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric()

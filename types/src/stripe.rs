@@ -33,11 +33,13 @@ pub struct StripeRow {
 }
 
 impl StripeRow {
-    /// Takes the place of the digest of a shard that a shortened stripe omits (*stored*, from feature
-    /// level 4 on). No hash has this value, so every earlier row is a full stripe.
+    /// Placeholder digest for a shard that a shortened stripe omits. It is part of the stored
+    /// format from feature level 4 on. No real digest has this value, so all rows from earlier
+    /// levels are read as full stripes.
     pub const OMITTED: Digest = Digest(*b"shard not stored");
 
-    /// Returns the stripe's shape, which ends before the first omitted data shard.
+    /// Returns the stripe's shape, derived from the number of data shards before the first omitted
+    /// one.
     pub fn shape(&self) -> Shape {
         let is_followed_by_omitted =
             |shape: &Shape| self.digests.get(shape.data_shards()) == Some(&Self::OMITTED);
@@ -45,7 +47,7 @@ impl StripeRow {
             .find(is_followed_by_omitted)
             .unwrap_or(Shape::FULL)
     }
-    /// Whether the digests, the length and the overrides all fit one shape.
+    /// Whether the digests, the length and the overrides are all consistent with one shape.
     pub fn is_well_formed(&self) -> bool {
         let shape = self.shape();
         (1..=shape.data_bytes_max()).contains(&(self.data_bytes as usize))

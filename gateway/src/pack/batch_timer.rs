@@ -3,9 +3,9 @@
 //! A batch costs about the same regardless of its size: 14 writes, 14 fsyncs and a log entry per
 //! metadata group. A few full batches are therefore better than many small ones.
 //!
-//! If no batch is in flight, an object is written immediately. Otherwise the object waits until the
-//! last object of that batch is committed. A batch that takes more than [`LATE_FACTOR`] times the
-//! typical latency no longer blocks others.
+//! If no batch is in flight, an object is written immediately. Otherwise the object waits until all
+//! objects of the batch in flight are committed. A batch that takes more than [`LATE_FACTOR`] times
+//! the typical latency no longer delays the next batch.
 //!
 //! The clients of a finished batch tend to send their next objects at the same time. The next batch
 //! therefore waits (lingers) until the expected number of objects has arrived, but no longer than
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const LATE_FACTOR: u32 = 2;
-/// Upper bound on the wait for a batch in flight, regardless of the typical latency.
+/// Maximum time that objects wait for a batch in flight, regardless of the typical latency.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 const LINGER_DIVISOR: u32 = 4;
 /// Latency estimate until the first batch finishes.
@@ -25,7 +25,7 @@ const LATENCY_SMOOTHING: u32 = 4;
 
 pub(super) struct BatchTimer {
     /// Number of batches started.
-    batches_started: u64,
+    started_batch_count: u64,
     /// Number and start time of the newest batch, while it is in flight.
     newest_batch: Option<(u64, Instant)>,
     typical_latency: Duration,
@@ -36,7 +36,7 @@ pub(super) struct BatchTimer {
 impl Default for BatchTimer {
     fn default() -> Self {
         Self {
-            batches_started: 0,
+            started_batch_count: 0,
             newest_batch: None,
             typical_latency: INITIAL_LATENCY,
             linger: None,
@@ -60,9 +60,9 @@ impl BatchTimer {
 
     /// Records the start of a batch, and returns its number.
     pub(super) fn start_batch(&mut self, now: Instant) -> u64 {
-        self.batches_started += 1;
-        self.newest_batch = Some((self.batches_started, now));
-        self.batches_started
+        self.started_batch_count += 1;
+        self.newest_batch = Some((self.started_batch_count, now));
+        self.started_batch_count
     }
 
     /// Records that a batch of `object_count` objects has finished, while `pending_count` other
@@ -98,8 +98,8 @@ mod tests {
         let (mut timer, mut now) = (BatchTimer::default(), Instant::now());
         for _ in 0..3 {
             assert_eq!(timer.batch_deadline(1, now), None);
-            let number = timer.start_batch(now);
-            timer.finish_batch(number, now, 1, 0, now + 4 * MS);
+            let batch_number = timer.start_batch(now);
+            timer.finish_batch(batch_number, now, 1, 0, now + 4 * MS);
             now += 4 * MS;
         }
     }
@@ -107,10 +107,10 @@ mod tests {
     #[test]
     fn later_object_waits_for_running_batch_then_lingers() {
         let (mut timer, started_at) = (BatchTimer::default(), Instant::now());
-        let number = timer.start_batch(started_at);
+        let batch_number = timer.start_batch(started_at);
         assert!(timer.batch_deadline(3, started_at + MS).is_some());
         let finished_at = started_at + 4 * MS;
-        timer.finish_batch(number, started_at, 5, 3, finished_at);
+        timer.finish_batch(batch_number, started_at, 5, 3, finished_at);
         assert_eq!(
             timer.batch_deadline(7, finished_at),
             Some(finished_at + MS),

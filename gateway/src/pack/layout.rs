@@ -9,12 +9,12 @@ use tenfour_types::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN};
 /// Objects up to this size count as tiny. They are always packed, and may use more padding than
 /// other small objects.
 pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
-/// If all objects are tiny, aligning them to shards may use up to this many times the disk space of
-/// a contiguous layout.
+/// If all objects are tiny, a shard-aligned layout (each object within one shard) may use up to
+/// this many times the disk space of a contiguous layout.
 const SPACE_FACTOR_MAX: usize = 2;
-/// For longer objects, padding costs more than a GET from two nodes. All shards together may
-/// therefore use only this fraction more than the objects and their parity: 1.5 times the objects'
-/// size in a full stripe.
+/// Limits the padding of a shard-aligned layout if not all objects are tiny, because padding then
+/// costs more than a GET from two nodes. The stripe may exceed the size of the objects and their
+/// parity by at most 1/N. For a 10+4 stripe, the limit is 1.5 times the objects' size.
 const LONG_OBJECT_PADDING_DIVISOR: usize = 14;
 
 /// The layout of a shared stripe.
@@ -26,36 +26,37 @@ pub(super) struct Layout {
 }
 
 /// Plans the layout of a stripe. A single object gets the cheapest of `shapes`. Otherwise each
-/// object is placed within one shard, so that its GET reads from one node, provided that this wastes little
-/// disk space and uses no more than separate stripes would. Failing that, objects are contiguous,
-/// and a GET reads one more node per shard boundary crossed. Returns `None` if there is no data, or
-/// more than fits in a stripe.
+/// object is placed within one shard, so that its GET reads from one node. That layout is used only
+/// if it wastes little disk space, and takes no more space than separate stripes would. If not,
+/// objects are contiguous, and a GET reads one more node per shard boundary crossed. Returns `None`
+/// if there is no data, or more than fits in a stripe.
 pub(super) fn plan_layout(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<Layout> {
     let contiguous_layout = plan_contiguous(lengths, shapes)?;
     if lengths.len() == 1 {
         return Some(contiguous_layout);
     }
-    let separate_bytes: usize = lengths
+    let separate_stripes_bytes: usize = lengths
         .iter()
         .map(|bytes| Shape::cheapest(shapes, *bytes).disk_bytes(*bytes))
         .sum();
     let are_all_tiny = lengths
         .iter()
         .all(|bytes| *bytes <= stored_bytes(TINY_BYTES_MAX));
-    let widest = *shapes.end();
-    let max_bytes = if are_all_tiny {
+    let widest_shape = *shapes.end();
+    let max_disk_bytes = if are_all_tiny {
         SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
     } else {
-        let encoded_bytes =
-            lengths.iter().sum::<usize>() * widest.total_shards() / widest.data_shards();
+        let encoded_bytes = lengths.iter().sum::<usize>() * widest_shape.total_shards()
+            / widest_shape.data_shards();
         encoded_bytes + encoded_bytes / LONG_OBJECT_PADDING_DIVISOR
     };
-    let max_bytes = max_bytes.min(separate_bytes);
-    // More data shards than objects would hold only padding.
-    let aligned_shape =
-        Shape::new(lengths.len()).map_or(widest, |shape| shape.clamp(*shapes.start(), widest));
+    let max_disk_bytes = max_disk_bytes.min(separate_stripes_bytes);
+    // Use at most one data shard per object, because further shards would hold only padding.
+    let aligned_shape = Shape::new(lengths.len()).map_or(widest_shape, |shape| {
+        shape.clamp(*shapes.start(), widest_shape)
+    });
     let aligned_layout = plan_shard_aligned(lengths, aligned_shape)
-        .filter(|layout| disk_bytes(layout.geometry) <= max_bytes);
+        .filter(|layout| disk_bytes(layout.geometry) <= max_disk_bytes);
     Some(aligned_layout.unwrap_or(contiguous_layout))
 }
 
@@ -111,20 +112,21 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Plans a layout as below feature level 4.
+    /// Plans a layout with only the 10+4 shape, as clusters below feature level 4 do.
     fn plan_layout(lengths: &[usize]) -> Option<Layout> {
         super::plan_layout(lengths, &(Shape::FULL..=Shape::FULL))
     }
 
     #[test]
     fn few_objects_get_a_shard_each_in_a_shortened_stripe() {
-        for widest in [Shape::new(4).unwrap(), Shape::FULL] {
+        for widest_shape in [Shape::new(4).unwrap(), Shape::FULL] {
             for count in 2..=12 {
                 let layout =
-                    super::plan_layout(&vec![4096; count], &(Shape::NARROWEST..=widest)).unwrap();
+                    super::plan_layout(&vec![4096; count], &(Shape::NARROWEST..=widest_shape))
+                        .unwrap();
                 assert_eq!(
                     layout.geometry.shape.data_shards(),
-                    count.min(widest.data_shards())
+                    count.min(widest_shape.data_shards())
                 );
                 assert_eq!(shards_touched(&layout), vec![1; count]);
             }
@@ -214,12 +216,12 @@ mod tests {
         ) {
             let layout = plan_layout(&lengths).unwrap();
             let mut ranges = layout.ranges.clone();
-            prop_assert!(ranges.iter().zip(&lengths).all(|(place, bytes)| place.len() == *bytes));
-            ranges.sort_by_key(|place| place.start);
+            prop_assert!(ranges.iter().zip(&lengths).all(|(range, bytes)| range.len() == *bytes));
+            ranges.sort_by_key(|range| range.start);
             prop_assert!(ranges.windows(2).all(|pair| pair[0].end <= pair[1].start));
             prop_assert!(ranges.last().unwrap().end <= layout.geometry.data_bytes);
-            let separate_bytes: usize = lengths.iter().map(|bytes| disk_bytes(StripeGeometry::new(*bytes).unwrap())).sum();
-            prop_assert!(disk_bytes(layout.geometry) <= separate_bytes);
+            let separate_stripes_bytes: usize = lengths.iter().map(|bytes| disk_bytes(StripeGeometry::new(*bytes).unwrap())).sum();
+            prop_assert!(disk_bytes(layout.geometry) <= separate_stripes_bytes);
         }
     }
 }

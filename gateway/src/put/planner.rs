@@ -2,8 +2,8 @@
 //!
 //! A stripe is normally as long as possible, and holds registered memory while it waits for the
 //! client's data. When memory is scarce, a stripe is cut short after a grace period. The next
-//! stripe is then sized to what the client can send in that period. Slow clients therefore hold
-//! little memory, and no client has to be rejected for being slow.
+//! stripe is then sized to the amount that the client can send within one grace period. Slow
+//! clients therefore hold little memory, and no client has to be rejected for being slow.
 
 use super::internal_error;
 use crate::memory::Memory;
@@ -35,8 +35,8 @@ pub(super) struct StripePlanner {
     is_encrypted: bool,
     /// Bytes that the client is expected to send within the slow-client grace period, estimated
     /// from the last stripe.
-    expected_bytes: usize,
-    short_stripes: usize,
+    bytes_per_grace_period: usize,
+    short_stripe_count: usize,
 }
 
 impl StripePlanner {
@@ -46,8 +46,8 @@ impl StripePlanner {
             remaining_bytes: size,
             consumed_bytes: 0,
             is_encrypted,
-            expected_bytes: shape.data_bytes_max(),
-            short_stripes: 0,
+            bytes_per_grace_period: shape.data_bytes_max(),
+            short_stripe_count: 0,
         }
     }
 
@@ -65,7 +65,7 @@ impl StripePlanner {
     /// Returns the next stripe's geometry, or `None` at the end.
     pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
         let max_bytes = if self.should_shorten_stripes(memory) {
-            self.expected_bytes
+            self.bytes_per_grace_period
         } else {
             self.shape.data_bytes_max()
         };
@@ -90,7 +90,7 @@ impl StripePlanner {
     }
 
     fn should_shorten_stripes(&self, memory: &Memory) -> bool {
-        self.short_stripes < SHORT_STRIPES_MAX && !memory.reclaim_headroom()
+        self.short_stripe_count < SHORT_STRIPES_MAX && !memory.reclaim_headroom()
     }
 
     /// Returns whether the partly filled stripe should end now, because the client is too slow
@@ -104,9 +104,9 @@ impl StripePlanner {
     ) -> Result<bool, SourceError> {
         let mut ready_future = pin!(source.ready());
         loop {
-            let is_late = started_at.elapsed() >= memory.slow_client_grace_period()
+            let is_overdue = started_at.elapsed() >= memory.slow_client_grace_period()
                 && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
-            if is_late && self.should_shorten_stripes(memory) {
+            if is_overdue && self.should_shorten_stripes(memory) {
                 return Ok(true);
             }
             if let Ok(result) = timeout(IDLE_POLL_INTERVAL, ready_future.as_mut()).await {
@@ -162,10 +162,12 @@ impl StripePlanner {
     ) {
         self.remaining_bytes -= bytes as u64;
         self.consumed_bytes += bytes as u64;
-        self.short_stripes += usize::from(bytes < self.object_bytes(self.shape.data_bytes_max()));
-        let expected_bytes = bytes as u128 * grace_period.as_micros() / elapsed.as_micros().max(1);
-        let expected_bytes = usize::try_from(expected_bytes).unwrap_or(usize::MAX);
-        self.expected_bytes =
-            expected_bytes.clamp(SHORT_STRIPE_BYTES_MIN, self.shape.data_bytes_max());
+        self.short_stripe_count +=
+            usize::from(bytes < self.object_bytes(self.shape.data_bytes_max()));
+        let bytes_per_grace_period =
+            bytes as u128 * grace_period.as_micros() / elapsed.as_micros().max(1);
+        let bytes_per_grace_period = usize::try_from(bytes_per_grace_period).unwrap_or(usize::MAX);
+        self.bytes_per_grace_period =
+            bytes_per_grace_period.clamp(SHORT_STRIPE_BYTES_MIN, self.shape.data_bytes_max());
     }
 }

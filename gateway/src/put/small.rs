@@ -12,8 +12,8 @@ use tenfour_ops::transfer::{BodySummary, SourceError, WriteError};
 use tenfour_types::MetaGroupId;
 
 impl Gateway {
-    /// The branch of [`Gateway::write_stripes`] for a small object, whose memory was reserved with
-    /// [`crate::pack::Packer::reserve`].
+    /// Does the work of [`Gateway::write_stripes`] for a small object. The object's memory must
+    /// have been reserved with [`crate::pack::Packer::reserve`].
     pub(super) async fn write_small(
         &self,
         group: MetaGroupId,
@@ -34,8 +34,8 @@ impl Gateway {
         .await?;
         failpoints::trigger(failpoints::RECEIVED);
 
-        // Verify the client's checksums and signature before the data joins other objects. A crash
-        // leaves nothing.
+        // Verify the client's checksums and signature before the data is packed with other objects.
+        // A crash leaves nothing.
         let digests = gateway_state.etag_factory.digest_bytes(
             &small_object.bytes,
             EtagOptions::for_source(source),

@@ -18,10 +18,11 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Maximum number of identical queries in flight. A higher limit shortens the wait for a shared
-/// query, but sends more queries. With a limit of one, even two clients would slow each other down.
+/// Maximum number of identical queries in flight. With a higher limit, callers wait less for a
+/// shared query, but more queries are sent. With a limit of one, even two clients would slow each
+/// other down.
 const IN_FLIGHT_MAX: usize = 4;
-/// A caller that has no shared response within this time sends its own query.
+/// A caller that receives no shared response within this time sends its own query.
 const SHARED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Coalescer<K: Hash + Eq, A> {
@@ -339,7 +340,7 @@ mod tests {
         );
         assert!(coalescer.entries.lock().is_empty());
 
-        // The shared query fails, and each of its callers sends its own.
+        // The shared query fails, and each of its callers sends its own query.
         let query_count = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let callers = (0..IN_FLIGHT_MAX + 5).map(|_| {

@@ -27,19 +27,19 @@ use tenfour_types::{MetaGroupId, StripeRow};
 /// The coalescing state of a gateway, shared between clones.
 #[derive(Clone)]
 pub(crate) struct SingleFlight {
-    lookups: Arc<Coalescer<Lookup, (VersionedIndexResponse, ReadTicket)>>,
+    lookups: Arc<Coalescer<LookupKey, (VersionedIndexResponse, ReadTicket)>>,
     reads: Arc<InFlightReads>,
     counters: Arc<Counters>,
 }
 
 /// The key of a coalesced query about one object.
 #[derive(PartialEq, Eq)]
-struct Lookup {
+struct LookupKey {
     group: MetaGroupId,
     query: IndexQuery,
 }
 
-impl Hash for Lookup {
+impl Hash for LookupKey {
     /// Hashes only part of the query; different versions of one object are distinguished by `Eq`.
     fn hash<H: Hasher>(&self, state: &mut H) {
         match &self.query {
@@ -96,7 +96,7 @@ impl SingleFlight {
         let (response, is_shared) = self
             .lookups
             .run(
-                Lookup {
+                LookupKey {
                     group,
                     query: query.clone(),
                 },
@@ -117,9 +117,17 @@ impl SingleFlight {
         flow: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
-        wait: bool,
+        may_wait_for_resources: bool,
     ) -> Result<Option<SharedRead>, GatherError> {
-        let read = SharedRead::start(&self.reads, shared, flow, row, range, wait).await?;
+        let read = SharedRead::start(
+            &self.reads,
+            shared,
+            flow,
+            row,
+            range,
+            may_wait_for_resources,
+        )
+        .await?;
         if read.as_ref().is_some_and(SharedRead::is_joined) {
             increment(&self.counters.shared_reads);
         }

@@ -80,8 +80,8 @@ impl SharedRead {
         }
         let started_gather: Option<Gather> = match may_wait_for_resources {
             true => None,
-            // Skip the read-ahead while the nodes connect. The reader has other data to send in the
-            // meantime.
+            // Skip the read-ahead while connections to the nodes are being established. The reader
+            // has other data to send in the meantime.
             false if !shared.nodes.try_wake_holders(&shared.metadata.map(), row) => {
                 return Ok(None);
             }
@@ -91,7 +91,7 @@ impl SharedRead {
             },
         };
         // Allow a retry of a read-ahead. Before this reader awaits the read, other readers may join
-        // it, start its timeout running, and then disconnect.
+        // the read, start its timeout, and then disconnect.
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,
@@ -148,7 +148,7 @@ impl ReadSpec {
             .and_then(WeakShared::upgrade)
     }
 
-    /// Registers a new shared read, continuing the given `Gather` if there is one.
+    /// Registers a new shared read. If `started_gather` is set, the read continues that gather.
     fn start(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (shared, registration) = (

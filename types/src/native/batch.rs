@@ -1,8 +1,8 @@
 //! Batches in the native protocol: [`Operation::GetMany`](super::Operation::GetMany) and
 //! [`Operation::PutMany`](super::Operation::PutMany).
 //!
-//! The request states the number of items. The items follow in further messages, and their results
-//! precede the reply, both in order.
+//! The request states the number of items. The items follow in further messages. The gateway sends
+//! the items' results, in the same order, before its final reply.
 //!
 //! A gateway closes the connection on a message that it does not know. A client therefore first
 //! sends a HEAD of [`PROBE_RESOURCE`], which an older gateway rejects with `InvalidBucketName`.
@@ -40,7 +40,7 @@ pub fn encoded_bytes(item: &impl Serialize) -> usize {
         .unwrap_or(usize::MAX)
 }
 
-/// Splits items or results into runs that each fit in one message.
+/// Splits items or results into groups that each fit in one message.
 pub fn split_into_messages<T: Serialize>(items: impl IntoIterator<Item = T>) -> Vec<Vec<T>> {
     let (mut messages, mut message_bytes) = (Vec::<Vec<T>>::new(), 0_usize);
     for item in items {

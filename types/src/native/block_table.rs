@@ -1,7 +1,8 @@
-//! The checksums with which a client validates one-sided reads of any range of a loaded copy.
+//! Per-block checksums of a loaded copy, which is an object that a gateway holds in memory for
+//! one-sided reads. A client uses them to validate a read of any range.
 //!
-//! Entries depend on the copy's random seed and on their position. Data therefore fails the check
-//! even if it comes with a matching table, as it would if the memory had been reused.
+//! Entries depend on the copy's random seed and on their position. If the memory is reused for
+//! another copy, that copy's data therefore fails the check, even together with its own table.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
@@ -11,8 +12,9 @@ const BLAKE3_ENTRY_BYTES: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TableKind {
-    /// An entry is the state of a running CRC-64/NVME after its block, XORed with the seed. The
-    /// initial state is the seed. Any run of blocks is checked in one pass, with two entries.
+    /// A block's entry is the state of a running CRC-64/NVME at the end of that block, XORed with
+    /// the seed. The initial state is the seed. Any run of blocks is checked in one pass, with two
+    /// entries.
     Crc64,
     /// An entry is the first 16 bytes of a keyed BLAKE3 hash of its block.
     Blake3,
@@ -114,7 +116,7 @@ impl<B: AsRef<[u8]>> BlockTable<B> {
         })
     }
 
-    /// Whether `data`, a run of whole blocks, is what the object has at `offset`.
+    /// Whether `data` matches the object's bytes at `offset`. `data` must consist of whole blocks.
     pub fn verify(&self, offset: usize, data: &[u8]) -> bool {
         match self.kind {
             TableKind::Crc64 => self
@@ -145,22 +147,22 @@ mod tests {
         #[test]
         fn only_the_loaded_bytes_verify(
             data in prop::collection::vec(any::<u8>(), 1..20_000),
-            ends: [prop::sample::Index; 3],
+            random_indexes: [prop::sample::Index; 3],
             kind in prop_oneof![Just(TableKind::Crc64), Just(TableKind::Blake3)],
             seed: u64,
         ) {
             let mut entries = vec![0; kind.table_bytes(data.len())];
             kind.fill_table(seed, &data, &mut entries);
             let table = BlockTable { kind, seed, size: data.len(), entries };
-            let (first, second) = (ends[0].index(data.len()), ends[1].index(data.len()));
+            let (first, second) = (random_indexes[0].index(data.len()), random_indexes[1].index(data.len()));
             let blocks = table.covering_blocks(first.min(second)..first.max(second) + 1);
-            let mut received = data[blocks.clone()].to_vec();
-            prop_assert!(table.verify(blocks.start, &received));
+            let mut received_bytes = data[blocks.clone()].to_vec();
+            prop_assert!(table.verify(blocks.start, &received_bytes));
 
-            let other_copy = BlockTable { seed: !seed, entries: &table.entries, kind, size: data.len() };
-            prop_assert!(!other_copy.verify(blocks.start, &received));
-            received[ends[2].index(blocks.len())] ^= 1;
-            prop_assert!(!table.verify(blocks.start, &received));
+            let other_seed_table = BlockTable { seed: !seed, entries: &table.entries, kind, size: data.len() };
+            prop_assert!(!other_seed_table.verify(blocks.start, &received_bytes));
+            received_bytes[random_indexes[2].index(blocks.len())] ^= 1;
+            prop_assert!(!table.verify(blocks.start, &received_bytes));
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The 32-byte digest of a transfer: a BLAKE3 hash or, if the gateway's greeting offers it, a
-//! CRC-64/NVME after a fixed prefix.
+//! The 32-byte digest of a transfer: either a BLAKE3 hash, or a fixed prefix followed by a
+//! CRC-64/NVME. The CRC form is allowed only if the gateway's greeting offers it.
 //!
 //! A CRC detects corruption but not tampering, so gateways offer it only where nobody can modify
-//! the data in transit, or where the operator has ruled that out.
+//! the data in transit, or where the operator has declared the network trusted.
 
 const CRC64_PREFIX: [u8; 24] = *b"tenfour CRC-64/NVME sum:";
 
@@ -14,7 +14,8 @@ pub fn crc64_digest(crc: u64) -> [u8; 32] {
     digest
 }
 
-/// Whether `digest` holds a CRC. Finding data whose BLAKE3 hash has the prefix is infeasible.
+/// Whether `digest` holds a CRC. The two forms cannot be confused, because it is infeasible to find
+/// data whose BLAKE3 hash starts with the prefix.
 pub fn is_crc64_digest(digest: &[u8; 32]) -> bool {
     digest.starts_with(&CRC64_PREFIX)
 }

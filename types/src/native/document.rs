@@ -27,9 +27,9 @@ pub(crate) fn vector(name: &str) -> String {
         .next()
         .and_then(|line| line.strip_prefix(name))
         .unwrap_or_default();
-    let continuation = lines.take_while(|line| line.starts_with("  "));
+    let continuation_lines = lines.take_while(|line| line.starts_with("  "));
     once(first_line)
-        .chain(continuation)
+        .chain(continuation_lines)
         .flat_map(str::split_whitespace)
         .collect()
 }

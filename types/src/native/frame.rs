@@ -142,7 +142,7 @@ pub fn open<'a>(
 ) -> Result<(&'a [u8], &'a [u8]), FrameError> {
     let header = FrameHeader::decode(bytes)?;
     let rest = bytes.get(HEADER_BYTES..).ok_or(FrameError::Malformed)?;
-    let (message, trailing) = rest
+    let (message, trailing_bytes) = rest
         .split_at_checked(header.message_bytes as usize)
         .ok_or(FrameError::Malformed)?;
     let expected_mac = compute_mac(
@@ -159,5 +159,5 @@ pub fn open<'a>(
             expected: expected_sequence,
         });
     }
-    Ok((message, trailing))
+    Ok((message, trailing_bytes))
 }

@@ -10,7 +10,7 @@ pub const NO_SUCH_HANDLE: &str = "NoSuchHandle";
 pub const ONE_SIDED_UNAVAILABLE: &str = "OneSidedUnavailable";
 /// Size of each grant of a loaded copy, except the last.
 pub const GRANT_BYTES: usize = 1 << 30;
-/// Maximum size of a loaded object. It keeps the list of grants within one message.
+/// Maximum size of a loaded object. This limit keeps the list of grants within one message.
 pub const LOADED_OBJECT_BYTES_MAX: u64 = 512 << 30;
 /// Maximum number of handles in one [`super::ToClient::Withdrawn`].
 pub const WITHDRAWALS_PER_MESSAGE_MAX: usize = 1024;
@@ -22,7 +22,7 @@ pub enum HandleOperation {
     Close,
 }
 
-/// How a client reaches a loaded copy and its [block table](super::block_table).
+/// How a client accesses a loaded copy and its [block table](super::block_table).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyAccess {
     /// A memfd, sent over the `shm` socket with `token`. It holds the data and then the table.
@@ -35,7 +35,8 @@ pub enum CopyAccess {
     Granted {
         data: Vec<Remote>,
         table: Vec<Remote>,
-        /// Digest of the table, of the kind that the connection uses for object data.
+        /// Digest of the table, computed with the algorithm that the connection uses for object
+        /// data.
         table_digest: [u8; 32],
     },
 }

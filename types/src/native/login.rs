@@ -43,10 +43,10 @@ const TRANSCRIPT_CONTEXT: &str = "tenfour S3 over RDMA login v1";
 const TOKEN_SEPARATOR: &str = "?token=";
 /// Suffix of the nonce if the sender supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
-/// Starts the nonce of a gateway that accepts CRC digests on this connection. The transcript covers
-/// it, so it cannot be added in transit.
+/// Prefix of the nonce if the gateway accepts CRC digests on this connection. The transcript covers
+/// the nonce, so the marker cannot be added in transit.
 const CRC64_MARKER: [u8; 8] = *b"CRC64SUM";
-/// Starts the nonce of a client that understands the messages of direct reads.
+/// Prefix of the nonce if the client supports direct reads.
 const DIRECT_READS_MARKER: [u8; 8] = *b"DIRECTRD";
 
 /// Each side's first message: 3 bytes of magic, the version and a nonce.
@@ -81,8 +81,8 @@ impl Greeting {
 
     /// Marks a gateway's greeting as accepting CRC digests, if `accepts_crc64` is set.
     pub fn with_crc64(mut self, accepts_crc64: bool) -> Self {
-        if accepts_crc64 && let Some(start) = self.nonce.first_chunk_mut() {
-            *start = CRC64_MARKER;
+        if accepts_crc64 && let Some(nonce_prefix) = self.nonce.first_chunk_mut() {
+            *nonce_prefix = CRC64_MARKER;
         }
         self
     }

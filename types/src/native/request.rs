@@ -55,8 +55,8 @@ pub enum ToGateway {
     /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read. Sent only
     /// after [`super::ToClient::DirectReads`].
     DirectRequest { id: u32, request: Request },
-    /// The response to [`super::ToClient::Assign`]: one grant for each chunk, or none at all to
-    /// cancel the read.
+    /// The response to [`super::ToClient::Assign`]: one grant for each chunk. An empty list cancels
+    /// the read.
     Grants { id: u32, grants: Vec<ChunkGrant> },
 }
 
@@ -203,13 +203,14 @@ pub enum Operation {
     },
     /// Aborts a multipart upload.
     AbortUpload { upload: String },
-    /// Like `Get`, but the response's digest is a [`super::crc64_digest`]. Only for gateways whose
-    /// greeting offers it.
+    /// Like `Get`, but the response's digest is a [`super::crc64_digest`]. Sent only if the
+    /// gateway's greeting offers CRC digests.
     GetCrc64 {
         read: Read,
         destination: Option<Remote>,
     },
-    /// Only for a gateway that has opened a handle in this session.
+    /// An operation on an open handle. Sent only if the gateway has opened a handle in this
+    /// session.
     Handle(super::HandleOperation),
     /// Reads a [batch](super::batch) of `count` objects into the client's memory, without padding.
     /// Digests are CRCs if the gateway's greeting offers them.
@@ -217,8 +218,8 @@ pub enum Operation {
         count: u32,
         destination: Option<Remote>,
     },
-    /// Stores a [batch](super::batch) of `count` objects. Unless all are empty, the gateway grants
-    /// one chunk for their bodies.
+    /// Stores a [batch](super::batch) of `count` objects. Unless all objects are empty, the gateway
+    /// grants one chunk for their bodies.
     PutMany { count: u32 },
 }
 

@@ -50,22 +50,26 @@ pub enum ToClient {
         entries: Vec<VersionEntry>,
     },
     /// The client must stop one-sided reads through these handles, whose grants are about to be
-    /// revoked. A request shows whether a handle itself has ended.
+    /// revoked. The handles themselves may still be open; the client finds out with its next
+    /// request on each.
     Withdrawn { handles: Vec<u64> },
     /// The results of the next items of a [batch](super::batch).
     ItemResults { id: u32, results: Vec<ItemResult> },
-    /// Offers direct reads. Precedes `Welcome`, and is sent only if the client's greeting allows it.
+    /// Offers direct reads. Precedes `Welcome`, and is sent only if the client's greeting announces
+    /// support for direct reads.
     DirectReads(Offer),
     /// The endpoints of a node's client listeners. Precedes the first `Assign` that names the node.
     NodeEndpoints {
         node: NodeId,
         endpoints: Vec<String>,
     },
-    /// Asks for grants ([`super::ToGateway::Grants`]) for chunks of a direct read. From the first
-    /// such message on, the gateway does not use the request's own destination. If a chunk was
-    /// assigned before, its node has failed, and the client must revoke that node's grant.
+    /// Assigns chunks of a direct read to their writers, and asks for one grant per chunk
+    /// ([`super::ToGateway::Grants`]). After the first such message, the gateway no longer uses the
+    /// destination in the request. If a chunk is assigned a second time, its first node has failed,
+    /// and the client must revoke that node's grant.
     Assign { id: u32, chunks: Vec<Chunk> },
-    /// The adjacent chunks from `offset` on have been written, and have these digests.
+    /// Reports that consecutive chunks, starting at `offset`, have been written, and gives their
+    /// digests.
     Delivered {
         id: u32,
         offset: u64,
@@ -80,8 +84,8 @@ impl Wire for ToClient {
 /// The result of one item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ItemResult {
-    /// Position of a read's data in the client's memory. With `BUFFER_TOO_SMALL`, the number of
-    /// bytes that the item needs instead. Otherwise 0.
+    /// For a successful read, the offset of its data in the client's memory. For a
+    /// `BUFFER_TOO_SMALL` error, the number of bytes that the item needs. Otherwise 0.
     pub offset_or_size: u64,
     /// What a single GET or PUT would have returned.
     pub result: Result<Response, Refusal>,
@@ -190,9 +194,10 @@ pub enum Response {
         seed: u64,
         access: super::handles::CopyAccess,
     },
-    /// A handle was closed, or had already ended.
+    /// A handle was closed, or was no longer open.
     Closed,
-    /// Ends a [batch](super::batch), after its results. Also the response to the probe.
+    /// Ends a [batch](super::batch), after its results. Also the response to the request that
+    /// probes for batch support.
     BatchDone,
 }
 

@@ -123,10 +123,8 @@ fn operations() -> impl Strategy<Value = Operation> {
     ];
     prop_oneof![
         reads().prop_map(Operation::Head),
-        (reads(), proptest::option::of(remotes())).prop_map(|(read, into)| Operation::Get {
-            read,
-            destination: into
-        }),
+        (reads(), proptest::option::of(remotes()))
+            .prop_map(|(read, destination)| Operation::Get { read, destination }),
         (headers(), preconditions(), contents()).prop_map(|(headers, precondition, content)| {
             Operation::Put {
                 headers,
@@ -136,10 +134,10 @@ fn operations() -> impl Strategy<Value = Operation> {
         }),
         preconditions().prop_map(|precondition| Operation::Delete { precondition }),
         (".{0,9}", ".{0,3}", start, any::<u64>(), any::<u32>()).prop_map(
-            |(prefix, delimiter, from, limit, window)| Operation::List {
+            |(prefix, delimiter, start, limit, window)| Operation::List {
                 prefix,
                 delimiter,
-                start: from,
+                start,
                 limit,
                 window
             }
@@ -252,12 +250,14 @@ fn gateway_messages() -> impl Strategy<Value = ToClient> {
         (etags(), vec(checksums(), 0..3))
             .prop_map(|(etag, checksums)| Response::Stored { etag, checksums }),
         Just(Response::Deleted),
-        (any::<u64>(), proptest::option::of(".{0,20}")).prop_map(|(entries, next)| {
-            Response::Listed {
-                entries,
-                continuation_token: next,
+        (any::<u64>(), proptest::option::of(".{0,20}")).prop_map(
+            |(entries, continuation_token)| {
+                Response::Listed {
+                    entries,
+                    continuation_token,
+                }
             }
-        }),
+        ),
         ".{0,30}".prop_map(|upload| Response::UploadCreated { upload }),
         (etags(), proptest::option::of(checksums()))
             .prop_map(|(etag, checksum)| Response::Completed { etag, checksum }),
@@ -308,16 +308,16 @@ fn build_frame(key: [u8; 32], sequence: u64, message: &[u8]) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn messages_round_trip(there in client_messages(), back in gateway_messages()) {
-        prop_assert_eq!(request::decode(&there.to_bytes()).unwrap(), there);
-        prop_assert_eq!(response::decode(&back.to_bytes()).unwrap(), back);
+    fn messages_round_trip(client_message in client_messages(), gateway_message in gateway_messages()) {
+        prop_assert_eq!(request::decode(&client_message.to_bytes()).unwrap(), client_message);
+        prop_assert_eq!(response::decode(&gateway_message.to_bytes()).unwrap(), gateway_message);
     }
 
     #[test]
-    fn truncated_messages_are_rejected(there in client_messages(), back in gateway_messages(), cut_index in any::<proptest::sample::Index>()) {
-        let bytes = there.to_bytes();
+    fn truncated_messages_are_rejected(client_message in client_messages(), gateway_message in gateway_messages(), cut_index in any::<proptest::sample::Index>()) {
+        let bytes = client_message.to_bytes();
         prop_assert!(request::decode(&bytes[..cut_index.index(bytes.len())]).is_err());
-        let bytes = back.to_bytes();
+        let bytes = gateway_message.to_bytes();
         prop_assert!(response::decode(&bytes[..cut_index.index(bytes.len())]).is_err());
     }
 

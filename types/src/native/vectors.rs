@@ -9,7 +9,7 @@ use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 
 const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 const CREDENTIAL_SCOPE: (&str, &str, &str) = ("alice", "20261128", "us-east-1");
-const TCP: u8 = 2;
+const TCP_TRANSPORT_CODE: u8 = 2;
 const OBJECT_DATA: &[u8] = b"tenfour";
 const MD5: [u8; 16] = 0x7167_6e07_0789_efdd_519f_8e30_b534_b34b_u128.to_be_bytes();
 const CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
@@ -20,7 +20,7 @@ fn greetings_and_secrets() -> (Greeting, Greeting, Secrets) {
     (
         client,
         gateway,
-        Secrets::new(key, &client, &gateway, TCP, CREDENTIAL_SCOPE),
+        Secrets::new(key, &client, &gateway, TCP_TRANSPORT_CODE, CREDENTIAL_SCOPE),
     )
 }
 
@@ -86,7 +86,7 @@ fn request(id: u32, operation: Operation) -> ToGateway {
     }
 }
 
-fn stored_reply() -> ToClient {
+fn put_reply() -> ToClient {
     let checksum = Checksum {
         kind: ChecksumKind::Crc64Nvme,
         value: CRC64.to_vec(),
@@ -203,7 +203,7 @@ fn messages_and_frames_match_documented_vectors() {
         keys.to_client,
         &[
             welcome.to_bytes(),
-            stored_reply().to_bytes(),
+            put_reply().to_bytes(),
             error_reply().to_bytes(),
         ],
     );

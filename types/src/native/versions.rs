@@ -22,7 +22,7 @@ pub enum VersionSelector<'a> {
     Id(&'a str),
     /// With `Head`: opens a handle for the version with this id, or for the current one.
     Open(Option<&'a str>),
-    /// The version that this handle of the session pins.
+    /// The version that is pinned by this handle, which the session has opened.
     Handle(u64),
 }
 

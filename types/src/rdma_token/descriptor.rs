@@ -35,18 +35,18 @@ impl DcDescriptor {
     /// extends beyond the address space. `appended_buffer` is used only if it lies within the
     /// registered memory that `address` and `bytes` describe.
     pub fn buffer(&self) -> Option<(u64, u64)> {
-        let registration = (self.address, u64::from(self.bytes));
+        let registered_range = (self.address, u64::from(self.bytes));
         let last_address =
             |(address, bytes): (u64, u64)| address.checked_add(bytes.checked_sub(1)?);
         let is_within_registration = |buffer: &(u64, u64)| {
-            buffer.0 >= registration.0
+            buffer.0 >= registered_range.0
                 && last_address(*buffer)
-                    .is_some_and(|last| Some(last) <= last_address(registration))
+                    .is_some_and(|last| Some(last) <= last_address(registered_range))
         };
         let buffer = self
             .appended_buffer
             .filter(is_within_registration)
-            .unwrap_or(registration);
+            .unwrap_or(registered_range);
         last_address(buffer).map(|_| buffer)
     }
 }

@@ -74,11 +74,11 @@ fn psns() -> impl Strategy<Value = Psn> {
 
 proptest! {
     #[test]
-    fn descriptors_round_trip(dc in dc_descriptors(), rc in rc_tokens(), pair in queue_pairs(), buffer in any::<Option<(u64, u64)>>()) {
+    fn descriptors_round_trip(dc in dc_descriptors(), rc in rc_tokens(), queue_pair_token in queue_pairs(), buffer in any::<Option<(u64, u64)>>()) {
         let dc_text = dc.to_string();
         prop_assert_eq!(dc_text.len(), if dc.appended_buffer.is_some() { 115 } else { 81 });
         prop_assert_eq!((dc_text.clone() + ";").parse(), Ok(Token::Dc(dc)));
-        for token in [Token::Dc(dc), Token::Rc(rc), Token::QueuePair(pair, buffer)] {
+        for token in [Token::Dc(dc), Token::Rc(rc), Token::QueuePair(queue_pair_token, buffer)] {
             let text = token.to_string();
             prop_assert_eq!(text.parse::<Token>(), Ok(token.clone()));
             prop_assert_eq!(text.to_ascii_uppercase().replace("RC:", "rc:").parse::<Token>(), Ok(token));
@@ -94,21 +94,21 @@ proptest! {
 
     #[test]
     fn control_messages_round_trip(
-        pair in queue_pairs(),
+        queue_pair_token in queue_pairs(),
         psn in psns(),
         cookie in any::<u32>(),
         (session, number, address, key) in (any::<[u8; 16]>(), any::<u32>(), any::<u64>(), any::<u32>()),
         (bytes, offset) in (1..=control::HIPOBJ_BYTES_MAX, 0..u64::MAX >> 1),
         is_put in any::<bool>(),
     ) {
-        let connect = Connect { queue_pair: pair, psn };
+        let connect = Connect { queue_pair: queue_pair_token, psn };
         prop_assert_eq!(Connect::from_headers(&connect.to_headers()[..]), Ok(connect));
         let session = SessionId(session);
-        let connected = Connected { session, queue_pair: pair, psn };
+        let connected = Connected { session, queue_pair: queue_pair_token, psn };
         prop_assert_eq!(Connected::from_headers(&connected.to_headers()[..]), Ok(connected));
         prop_assert_eq!(Connected::from_headers(&connected.to_prepare_headers()[..]), Ok(connected));
         let op = if is_put { Op::Put } else { Op::Get };
-        let prepare = Prepare { queue_pair: pair, psn, cookie, op, target: "/b/k%20".to_owned(), bytes, offset };
+        let prepare = Prepare { queue_pair: queue_pair_token, psn, cookie, op, target: "/b/k%20".to_owned(), bytes, offset };
         prop_assert_eq!(Prepare::from_headers(&prepare.to_headers()[..]), Ok(prepare));
         let ready = Ready { session, cookie, queue_pair: Some(number).filter(|number| *number != 0), address, key };
         prop_assert_eq!(Ready::from_headers(&ready.to_headers()[..]), Ok(ready));
