@@ -133,16 +133,16 @@ impl Backend for Gateway {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let mut may_be_at_source = true;
+        let mut may_be_at_import_source = true;
         loop {
             let result = self.get_version(authorizer, key, version, range).await;
-            if may_be_at_source
+            if may_be_at_import_source
                 && matches!(result, Err(ReadError::NoSuchKey | ReadError::NoSuchVersion))
                 && let Some(import) = self.import_for(authorizer)?
             {
                 match Box::pin(import.read(key, version, range)).await? {
                     Some(object) => return Ok(object),
-                    None => may_be_at_source = false,
+                    None => may_be_at_import_source = false,
                 }
             } else {
                 return result.map(OpenObject::boxed);
@@ -157,7 +157,8 @@ impl Backend for Gateway {
     ) -> Result<BatchLookup, ReadError> {
         let mut lookup = Gateway::look_up_many(self, authorizer, reads).await?;
         if self.import_for(authorizer)?.is_some() {
-            // A read of its own finds a missing key at the source.
+            // Report missing keys as not looked up. The caller then reads each separately, which
+            // also checks the import's source.
             for object in &mut lookup.objects {
                 object.take_if(|result| matches!(result, Err(ReadError::NoSuchKey)));
             }

@@ -35,7 +35,7 @@ use tokio::time::sleep;
 const ATTEMPTS_MAX: usize = 8;
 /// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the
 /// metadata service.
-const COMMITTING_PAUSE: Duration = Duration::from_millis(2);
+const COMMITTING_FAILPOINT_DELAY: Duration = Duration::from_millis(2);
 /// Interval between attempts to resolve a command's unknown outcome.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Error of a commit. Nothing was changed, unless the outcome is unknown.
@@ -135,7 +135,7 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        let mut is_prepared = false;
+        let mut is_import_prepared = false;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
@@ -143,7 +143,7 @@ impl Gateway {
             let ticket = self.lease().allocate_command();
             let command_id = ticket.id();
             let command = make_command(&authorization.bucket, command_id);
-            if !is_prepared
+            if !is_import_prepared
                 && let Some(dependency) = Dependency::of(&command)
                 && authorization
                     .bucket
@@ -152,11 +152,12 @@ impl Gateway {
                     .contains_key(IMPORT_DOCUMENT)
             {
                 ticket.abandon();
-                // Without the import, the next attempt is rejected for its stale configuration.
+                // If the import no longer exists, the configuration is stale, and the next attempt
+                // is rejected for that reason.
                 if let Some(import) = self.import(authorization.bucket.id) {
                     Box::pin(import.prepare(authorizer, key, dependency)).await?;
                 }
-                is_prepared = true;
+                is_import_prepared = true;
                 continue;
             }
             let command = replication::prepare(
@@ -387,7 +388,7 @@ impl PendingCommand {
     /// lasts.
     ///
     /// Sends a no-op with the same command id: an abort of an upload that does not exist. The
-    /// metadata service applies each id only once, so the no-op either returns the original
+    /// metadata service applies each id only once. The no-op therefore either returns the original
     /// command's reply, or prevents the original from being applied later.
     async fn resolve_outcome(self) {
         let (command_id, (bucket_id, key)) = (self.ticket.id(), self.bucket_and_key.clone());
@@ -427,7 +428,7 @@ async fn run_with_failpoint<F: Future>(commit: F) -> F::Output {
     tokio::select! {
         biased;
         reply = &mut commit => { failpoints::trigger(failpoints::COMMITTING); reply }
-        () = tokio::time::sleep(COMMITTING_PAUSE) => { failpoints::trigger(failpoints::COMMITTING); commit.await }
+        () = tokio::time::sleep(COMMITTING_FAILPOINT_DELAY) => { failpoints::trigger(failpoints::COMMITTING); commit.await }
     }
 }
 

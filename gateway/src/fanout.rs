@@ -1,11 +1,11 @@
-//! The write fan-out: makes all shards of an encoded stripe durable (14 of a full one), or fails.
-//! It never succeeds with fewer.
+//! The write fan-out: makes all shards of an encoded stripe durable (14 unless the stripe is
+//! shortened), or fails. It never succeeds with fewer shards.
 //!
-//! All records are posted together, once each of their nodes has a free staging slot (a receive
-//! buffer). If a shard is rejected, its node is lost, or its response is overdue, the shard is also
-//! written to a substitute disk. The first durable copy is recorded, and the other becomes garbage.
-//! A node with a newer cluster map rejects a shard whose placement group slot has moved; the
-//! fan-out then continues with that map. A [`DurableStripe`] can only be built from an
+//! All shard records are sent together, once each destination node has a free staging slot (a
+//! receive buffer). If a shard is rejected, its node is lost, or its response is overdue, the shard
+//! is also written to a substitute disk. The first durable copy is recorded, and the other becomes
+//! garbage. A node with a newer cluster map rejects a shard whose placement group slot has moved;
+//! the fan-out then continues with that map. A [`DurableStripe`] can only be built from an
 //! acknowledgement of every shard.
 
 mod availability;
@@ -35,8 +35,8 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, Override, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long to wait for the disk that a shard was first sent to, when a substitute copy is already
-/// durable but would leave the stripe on fewer nodes.
+/// How long to wait for the disk that a shard was first sent to. Applies if a copy on a substitute
+/// disk is already durable, but using that copy would leave the stripe on fewer nodes.
 const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
@@ -162,15 +162,16 @@ pub(crate) async fn write_stripe_shards(
     let Fanout {
         map,
         placement,
-        durable_copies: durable,
+        durable_copies,
         transports,
         ..
     } = fanout;
     write_result?;
-    let durable_stripe = DurableStripe::new(&stripe, map.epoch, &placement, &durable, transports)
-        .ok_or_else(|| {
-        FanoutError::Unavailable("not all shards were acknowledged".to_owned())
-    })?;
+    let durable_stripe =
+        DurableStripe::new(&stripe, map.epoch, &placement, &durable_copies, transports)
+            .ok_or_else(|| {
+                FanoutError::Unavailable("not all shards were acknowledged".to_owned())
+            })?;
     increment(&shared.counters.stripes);
     Ok(durable_stripe)
 }
@@ -225,9 +226,10 @@ type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send +
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Posts the shards that have a staging slot. A shard lacks a slot if its node has fewer slots
-    /// than shards to store. Such a shard first waits for a slot on that node, because using a
-    /// substitute could put two shards on one disk and lower the stripe's failure tolerance.
+    /// Posts the shards that have a staging slot (a [`Credit`]). A shard lacks a slot if its node
+    /// has fewer slots than shards to store. Such a shard first waits for a slot on that node,
+    /// because using a substitute could put two shards on one disk and lower the stripe's failure
+    /// tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
             let disk = self.placement.initial_disks[index.get()];
@@ -282,7 +284,7 @@ impl<'a> Fanout<'a> {
         let inbox = self.inbox.clone();
         let mut acquire_future: Option<AcquireFuture<'a>> = None;
         let mut map_refresh: Option<MapRefresh<'a>> = None;
-        let mut next_check = Instant::now() + self.shared.nodes.store_hedge_delay();
+        let mut next_check_at = Instant::now() + self.shared.nodes.store_hedge_delay();
         let shape = self.stripe.shape();
         while shape.shards().any(|index| self.is_not_durable(index)) {
             if acquire_future.is_none() {
@@ -314,14 +316,14 @@ impl<'a> Fanout<'a> {
                     map_refresh = None;
                     self.apply_map(newer_map);
                 }
-                () = sleep_until(next_check.min(deadline)) => {
+                () = sleep_until(next_check_at.min(deadline)) => {
                     if Instant::now() >= deadline {
                         return Err(self.timeout_error());
                     }
                     inbox.take_now().into_iter().for_each(|response| self.handle_response(response));
                     self.promote_standbys();
                     self.hedge();
-                    next_check = Instant::now() + self.shared.nodes.store_hedge_delay();
+                    next_check_at = Instant::now() + self.shared.nodes.store_hedge_delay();
                 }
             }
         }
@@ -352,7 +354,7 @@ impl<'a> Fanout<'a> {
             )
         });
         match response.result {
-            Ok(ack) => self.record_stored(index, disk, ack),
+            Ok(ack) => self.record_durable_copy(index, disk, ack),
             Err(NodeError::Rejected(ShardError::StaleEpoch)) => self.handle_stale_map(index, epoch),
             Err(failure) => {
                 tracing::debug!(
@@ -402,7 +404,7 @@ impl<'a> Fanout<'a> {
     /// nodes, and the shard's initial disk may still respond, the copy is only kept as a standby
     /// for up to [`INITIAL_DISK_GRACE_PERIOD`]. The reason is that a stripe with two shards on one
     /// node survives fewer node losses.
-    fn record_stored(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
+    fn record_durable_copy(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
         let is_standby = self.reduces_spread(index, disk) && self.is_initial_disk_pending(index);
         let copies = if is_standby {
             &mut self.standby_copies
@@ -560,7 +562,7 @@ impl<'a> Fanout<'a> {
         self.request_substitute(index);
     }
 
-    /// Continues with a newer map. If there is none, the rejected shards go to substitutes.
+    /// Continues with a newer map. If no newer map exists, the rejected shards go to substitutes.
     fn apply_map(&mut self, newer_map: Option<Arc<ClusterMap>>) {
         let rejected_shards = std::mem::take(&mut self.shards_awaiting_new_map);
         if let Some(map) = newer_map

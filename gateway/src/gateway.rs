@@ -87,8 +87,8 @@ pub struct GatewayConfig {
     /// Timeout for reading a stripe. Default 20 s.
     pub read_timeout: Duration,
     /// Interval at which a long read renews its read ticket, which protects the data from garbage
-    /// collection. Renewal continues while the object version is current. Without renewal, the old
-    /// ticket would also delay the collection of unrelated deleted data. Default 1 min.
+    /// collection. Renewal continues while the object version is current. An old ticket that was
+    /// never renewed would also delay the collection of unrelated deleted data. Default 1 min.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_timeout: Duration,
@@ -98,10 +98,11 @@ pub struct GatewayConfig {
     /// Default encryption (off by default), and whether SSE-C keys are accepted without TLS. Must
     /// be the same on all gateways.
     pub encryption: EncryptionSettings,
-    /// Limits for direct reads, which need nodes that have client listeners.
+    /// Limits for direct reads, in which nodes write straight to clients. The nodes must have
+    /// client listeners.
     pub direct_reads: DirectReadSettings,
-    /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
-    /// than an unresponsive fabric peer can keep a buffer in use.
+    /// How long a request waits for memory before it is rejected. Default 15 s, which exceeds the
+    /// time for which an unresponsive fabric peer can hold a buffer.
     pub memory_timeout: Duration,
     /// Event notification targets. None by default.
     pub events: EventsConfig,
@@ -242,7 +243,8 @@ impl Gateway {
                     config.min_hedge_delay.scaled(),
                     config.max_hedge_delay.scaled(),
                 ),
-                // Giving up on a delivery costs the client its connection to that node.
+                // Wait longer for a delivery (a node's direct write to a client) than for other
+                // requests, because abandoning one closes the client's connection to that node.
                 delivery_latency: LatencyTracker::new(
                     4 * config.min_hedge_delay.scaled(),
                     2 * config.max_hedge_delay.scaled(),

@@ -5,7 +5,8 @@
 //! remotely. The data is not inspected until the grant is sealed (revoked). It is returned only if
 //! the blocks match the shard's checksum table, and that table matches the digest in the stripe
 //! row. A missing, damaged or overdue shard is reconstructed from ten others, of which only the
-//! required blocks are fetched. The shards that a shortened stripe omits count among the ten.
+//! required blocks are fetched. The shards that a shortened stripe omits are known to be zeros, and
+//! count toward the ten.
 
 mod holders;
 mod many;
@@ -103,8 +104,9 @@ struct Fetch {
 }
 
 impl Fetch {
-    /// Returns whether this fetch is outstanding. Comparing ranges is not enough, because an
-    /// earlier, completed fetch may have requested the same blocks from another disk.
+    /// Returns whether this fetch is outstanding. Comparing the fetch's range with the shard's
+    /// in-flight range is not enough, because an earlier, completed fetch may have requested the
+    /// same blocks from another disk.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
         !self.is_completed && shard.in_flight_range.as_ref() == Some(&self.range)
     }
@@ -121,14 +123,14 @@ impl Gather {
         range: Range<usize>,
         may_wait_for_resources: bool,
     ) -> Result<Option<Self>, GatherError> {
-        let invalid_row = || {
+        let invalid_row_error = || {
             GatherError::Unavailable(format!(
                 "the metadata of stripe {:?} has an invalid data length",
                 row.id
             ))
         };
         let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
-            .ok_or_else(invalid_row)?;
+            .ok_or_else(invalid_row_error)?;
         let mut gather = Self {
             shared: gateway_state.clone(),
             flow,
@@ -217,7 +219,7 @@ impl Gather {
                 || Instant::now() + Self::max_backoff(),
                 |sent_at| sent_at + hedge_delay,
             );
-            let next_check = next_check_at.min(deadline);
+            let wake_at = next_check_at.min(deadline);
             let awaited_count = self
                 .fetches
                 .iter()
@@ -227,7 +229,7 @@ impl Gather {
             tokio::select! {
                 biased;
                 responses = inbox.take(awaited_count) => self.handle_responses(responses).await,
-                () = sleep_until(next_check) => {
+                () = sleep_until(wake_at) => {
                     let responses = inbox.take_now();
                     self.handle_responses(responses).await;
                     if Instant::now() >= deadline {
@@ -302,7 +304,7 @@ impl Gather {
         fetches: Vec<(ShardIndex, Range<usize>)>,
         buffers: Vec<Buffer>,
     ) -> FetchStatus {
-        let mut outcome = FetchStatus::AllSent;
+        let mut status = FetchStatus::AllSent;
         for ((index, range), buffer) in fetches.into_iter().zip(buffers) {
             if !self
                 .needed_ranges
@@ -313,7 +315,7 @@ impl Gather {
             }
             let Some((disk, _)) = self.next_holder(index) else {
                 self.shards[index.get()].is_failed = true;
-                outcome = FetchStatus::SomeFailed;
+                status = FetchStatus::SomeFailed;
                 continue;
             };
             match self.send_fetch(index, disk, range.clone(), buffer) {
@@ -321,11 +323,11 @@ impl Gather {
                 Err(failure) => {
                     tracing::debug!(%index, %failure, "failed to send a shard fetch request to a node");
                     self.handle_fetch_failure(index, disk, failure);
-                    outcome = FetchStatus::SomeFailed;
+                    status = FetchStatus::SomeFailed;
                 }
             }
         }
-        outcome
+        status
     }
 
     fn send_fetch(

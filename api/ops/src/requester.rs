@@ -126,8 +126,8 @@ impl RequestContext {
         }
     }
 
-    /// Whether the audit trail already has this decision. Duplicates are common, because a request
-    /// is authorized again whenever the configuration changes.
+    /// Whether the audit trail already contains this decision. Duplicates are common, because a
+    /// request is authorized again whenever the configuration changes.
     fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         self.trail.contains(action, resource, decision)
     }
@@ -318,8 +318,8 @@ impl Requester {
         }
     }
 
-    /// Authorizes the use of an encryption key or a remote by policies alone: bucket ownership
-    /// grants no access to them. Only denials are audited, so that an allowed request is logged
+    /// Authorizes the use of an encryption key or a remote. Only policies can allow this; bucket
+    /// ownership grants no access. Only denials are audited, so that an allowed request is logged
     /// under its S3 action.
     pub fn authorize_use(
         &self,
@@ -464,7 +464,7 @@ fn overwrite_condition_keys(context: &mut Context, values: &[ConditionValue]) {
         .for_each(|(key, value)| context.add(key, &**value));
 }
 
-/// Returns the identity's own policies.
+/// Returns the identity's policies, permissions boundary and session policies.
 fn identity_policies(identity: &Identity) -> ApplicablePolicies<'_> {
     ApplicablePolicies {
         identity: &identity.policies,

@@ -29,14 +29,16 @@ pub async fn require_object_lock(
     backend: &dyn Backend,
     access_request: &AccessRequest,
 ) -> Result<(), OpError> {
-    let has_lock = |config: &Config| -> Result<bool, AccessError> {
+    let is_object_lock_enabled = |config: &Config| -> Result<bool, AccessError> {
         Ok(config
             .bucket_settings(access_request.check(config)?.id)
             .object_lock
             .is_some())
     };
     // Object lock cannot be disabled, so a cached "enabled" is never stale.
-    if has_lock(&backend.config()) == Ok(true) || has_lock(&*backend.refresh_config().await?)? {
+    if is_object_lock_enabled(&backend.config()) == Ok(true)
+        || is_object_lock_enabled(&*backend.refresh_config().await?)?
+    {
         return Ok(());
     }
     Err(OpError::Invalid(
@@ -108,9 +110,9 @@ pub async fn set_retention(
     }
 }
 
-/// Returns whether a request that was rejected as locked should be retried. The cluster time, which
-/// enforces locks, lags behind the local clock. If the version's retention has expired by the local
-/// clock, this waits for the cluster time to catch up.
+/// Returns whether a request that was rejected as locked should be retried. Locks are enforced by
+/// cluster time, which lags behind the local clock. If the version's retention has expired by the
+/// local clock, this waits for the cluster time to catch up.
 pub(super) async fn wait_if_just_expired(
     backend: &dyn Backend,
     access_request: &AccessRequest,

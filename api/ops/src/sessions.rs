@@ -32,7 +32,7 @@ pub const ACCESS_KEY_PREFIX: &str = "ASIA";
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
 /// A token whose configuration version is at least this far ahead of the gateway's is invalid,
-/// since no gateway lags that much.
+/// since no gateway's configuration is that far out of date.
 const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
 const TOKEN_FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;

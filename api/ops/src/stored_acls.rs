@@ -8,9 +8,10 @@ use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Attributes;
 
-/// Key in a bucket's settings for its grants, which are stored in the format of [`Acl::to_text`].
+/// Name of the bucket settings document that holds the bucket's ACL grants. The grants are stored
+/// in the format of [`Acl::to_text`].
 pub const ACL_DOCUMENT: &str = "acl";
-/// Key in a bucket's settings for its [`Ownership`] setting.
+/// Name of the bucket settings document that holds the [`Ownership`] setting.
 pub const OWNERSHIP_DOCUMENT: &str = "ownershipControls";
 
 /// Returns the bucket's object ownership setting. If the ownership controls were deleted, returns
@@ -68,25 +69,25 @@ pub fn find_grant(
     object_attributes: Option<&Attributes>,
     identity: &Identity,
     action: &str,
-    ignores_public: impl Fn() -> bool,
+    ignores_public_acls: impl Fn() -> bool,
 ) -> Option<String> {
     if !are_enabled(settings) {
         return None;
     }
-    let ignores_public = ignores_public();
+    let ignores_public_acls = ignores_public_acls();
     let requester = (&identity.principal, identity.owner.as_deref());
     let bucket_grant = bucket_acl(bucket, settings).allow_reason(
         AclResource::Bucket,
         requester,
         action,
-        ignores_public,
+        ignores_public_acls,
     );
     bucket_grant.or_else(|| {
         object_acl(bucket, settings, object_attributes?).allow_reason(
             AclResource::Object,
             requester,
             action,
-            ignores_public,
+            ignores_public_acls,
         )
     })
 }

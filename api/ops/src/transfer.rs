@@ -29,7 +29,8 @@ pub trait Authorize: Send + Sync {
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
-    /// Identifies the requester in queues that serve users in turns. Empty for the cluster itself.
+    /// Identifies the requester in fair queues, which serve users round-robin. Empty for the
+    /// cluster's internal requests.
     fn account(&self) -> &str {
         ""
     }
@@ -48,7 +49,7 @@ pub trait Authorize: Send + Sync {
 /// The origin of a change, as reported in events.
 #[derive(Clone, Debug, Default)]
 pub struct EventOrigin {
-    /// The access key; empty for the cluster itself.
+    /// The access key; empty for the cluster's internal requests.
     pub user: String,
     /// The client's address.
     pub address: String,
@@ -170,10 +171,10 @@ impl AuthorizedBucket {
             .map(|event_origin| event_origin.event_kind)
             .unwrap_or_default();
         let notification = self.notification(event_kind, key, now_ms);
-        let needs_no_version =
+        let needs_no_version_parameters =
             !self.has_versions() && attributes == Attributes::default() && notification.is_none();
         let versioning = self.settings.versioning;
-        (!needs_no_version).then(|| NewVersion {
+        (!needs_no_version_parameters).then(|| NewVersion {
             versioning,
             nonce: rand::random(),
             attributes,
@@ -197,8 +198,8 @@ pub enum AccessError {
     /// excess.
     #[error("{0}")]
     QuotaExceeded(String),
-    /// The bucket is being imported, and the request depends on something that has not arrived and
-    /// cannot be fetched now.
+    /// The bucket is being imported, and the request needs data that has not been imported yet and
+    /// cannot be fetched from the import's source now.
     #[error("the bucket is being imported, and the request needs its source: {0}")]
     ImportSource(String),
 }
@@ -211,7 +212,7 @@ pub trait Source: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
     /// Whether [`Source::size`] is exact. If not, the size is an upper bound, and is corrected
-    /// before the last byte is read. For an empty body, [`Source::ready`] corrects it.
+    /// before the last byte is read. For an empty body, the size is corrected by [`Source::ready`].
     fn is_size_exact(&self) -> bool {
         true
     }
@@ -376,7 +377,8 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub body: B,
 }
 
-/// The manifest version of an object that is read from an import's source. No command has this id.
+/// Placeholder for `Manifest::version` in an object that is read from an import's source. No real
+/// command has this id.
 pub const PASSED_THROUGH: CommandId = CommandId {
     lease: LeaseId(0),
     sequence: 0,
@@ -415,9 +417,11 @@ impl<B: BodyStream + 'static> OpenObject<B> {
 
 /// The result of [`Backend::look_up_many`](crate::Backend::look_up_many).
 pub struct BatchLookup {
-    /// A configuration at least as new as any that the objects' metadata groups had seen.
+    /// A configuration at least as new as the versions that the objects' metadata groups had when
+    /// they responded.
     pub config: Arc<Config>,
-    /// In request order. `None` if the key was not looked up, and needs a read of its own.
+    /// One result per key, in request order. `None` if the key was not looked up, so the caller
+    /// must read it separately.
     pub objects: Vec<Option<Result<OpenObject, ReadError>>>,
 }
 
@@ -434,14 +438,16 @@ impl BatchLookup {
 pub trait BodyStream: Send {
     /// Supplies the key of an encrypted object. Must be called before the first read.
     fn unlock(&mut self, _: DataKey) {}
-    /// Lets a backend recognize its own bodies in [`Backend::prefetch`](crate::Backend::prefetch).
+    /// Lets a backend downcast a body to its concrete type in
+    /// [`Backend::prefetch`](crate::Backend::prefetch).
     fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
         None
     }
     /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
-    /// Switches to a direct read, if the data and its nodes allow one. Must be called before the
-    /// first read. If this returns true, the data must be read with `next_direct`.
+    /// Switches to a direct read, in which nodes write straight to the client, if the data and its
+    /// nodes allow that. Must be called before the first read. If this returns true, the data must
+    /// be read with `next_direct`.
     async fn start_direct(&mut self, _: ClientRoute) -> bool {
         false
     }
@@ -449,8 +455,9 @@ pub trait BodyStream: Send {
     async fn next_direct(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
         Ok(None)
     }
-    /// Turns an unread body of a whole object into a pin of its version, or returns `None` if the
-    /// backend cannot pin versions. With `keeps_key`, the pin's readers need no `unlock`.
+    /// Converts the unread body of a whole object into a [`PinnedBody`]. Returns `None` if the
+    /// backend cannot pin versions. If `keeps_key` is true, the pinned body keeps the data key, so
+    /// its readers need not call `unlock`.
     fn into_pinned(self: Box<Self>, _keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
         None
     }
@@ -463,21 +470,22 @@ pub trait PinnedBody: Send + Sync {
     fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, Transports);
 }
 
-/// In a direct read, the requested bytes of one stripe, or as many of them as fit into the window.
+/// In a direct read, the requested bytes of one stripe, or as many of those bytes as fit into the
+/// read's window.
 #[async_trait::async_trait]
 pub trait DirectStripe: Send + Sync {
     /// Returns the chunks, which are adjacent and in order.
     fn chunks(&self) -> &[Chunk];
 
-    /// Returns how the node of the chunk with this index reaches clients.
+    /// Returns the client connection details of the node that holds this chunk.
     fn client_access(&self, chunk_index: usize) -> Option<&Arc<ClientAccess>>;
 
-    /// Orders the nodes to write each chunk that has a destination, and returns the digests of the
-    /// chunks that arrived. The caller must send the others itself.
+    /// Instructs the nodes to write each chunk that has a destination, and returns the digests of
+    /// the chunks that arrived. The caller must send the remaining chunks itself.
     ///
-    /// A late node may still write to a [`direct::Destination::Connection`] afterwards, so the client must
-    /// revoke that grant. For a [`direct::Destination::DcTarget`], this waits until the node's lease to
-    /// write has expired.
+    /// A slow node may still write to a [`direct::Destination::Connection`] after this call
+    /// returns, so the client must revoke that grant. For a [`direct::Destination::DcTarget`], this
+    /// call waits until the node's time-limited permission to write has expired.
     async fn deliver(
         &self,
         destinations: &[Option<direct::Destination>],

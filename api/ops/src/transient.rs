@@ -68,10 +68,10 @@ pub struct TransientChecksum {
 /// Hashes a body incrementally, to verify it against the client's checksum.
 pub struct TransientVerifier {
     expected: TransientChecksum,
-    state: State,
+    state: HasherState,
 }
 
-enum State {
+enum HasherState {
     Md5(Md5),
     Sha512(Context),
     Xxhash64(Xxh64),
@@ -81,11 +81,11 @@ enum State {
 impl TransientVerifier {
     pub fn new(expected: TransientChecksum) -> Self {
         let state = match expected.kind {
-            TransientKind::Md5 => State::Md5(Md5::new()),
-            TransientKind::Sha512 => State::Sha512(Context::new(&SHA512)),
-            TransientKind::Xxhash64 => State::Xxhash64(Xxh64::new(0)),
+            TransientKind::Md5 => HasherState::Md5(Md5::new()),
+            TransientKind::Sha512 => HasherState::Sha512(Context::new(&SHA512)),
+            TransientKind::Xxhash64 => HasherState::Xxhash64(Xxh64::new(0)),
             TransientKind::Xxhash3 | TransientKind::Xxhash128 => {
-                State::Xxhash3(Box::new(Xxh3::new()))
+                HasherState::Xxhash3(Box::new(Xxh3::new()))
             }
         };
         Self { expected, state }
@@ -93,10 +93,10 @@ impl TransientVerifier {
 
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.state {
-            State::Md5(digest) => digest.update(bytes),
-            State::Sha512(digest) => digest.update(bytes),
-            State::Xxhash64(digest) => digest.update(bytes),
-            State::Xxhash3(digest) => digest.update(bytes),
+            HasherState::Md5(digest) => digest.update(bytes),
+            HasherState::Sha512(digest) => digest.update(bytes),
+            HasherState::Xxhash64(digest) => digest.update(bytes),
+            HasherState::Xxhash3(digest) => digest.update(bytes),
         }
     }
 
@@ -108,13 +108,13 @@ impl TransientVerifier {
     ) -> Result<(), SourceError> {
         let kind = self.expected.kind;
         let actual = match self.state {
-            State::Md5(digest) => digest.finish().to_vec(),
-            State::Sha512(digest) => digest.finish().as_ref().to_vec(),
-            State::Xxhash64(digest) => digest.digest().to_be_bytes().to_vec(),
-            State::Xxhash3(digest) if kind == TransientKind::Xxhash128 => {
+            HasherState::Md5(digest) => digest.finish().to_vec(),
+            HasherState::Sha512(digest) => digest.finish().as_ref().to_vec(),
+            HasherState::Xxhash64(digest) => digest.digest().to_be_bytes().to_vec(),
+            HasherState::Xxhash3(digest) if kind == TransientKind::Xxhash128 => {
                 digest.digest128().to_be_bytes().to_vec()
             }
-            State::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
+            HasherState::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
         };
         let expected = self.expected.value.map_or_else(|| read_trailer(kind), Ok)?;
         if expected == actual {

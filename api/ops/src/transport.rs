@@ -22,7 +22,7 @@ impl Transports {
         Self(CACHE_FLAG)
     }
 
-    /// The set for a direct read.
+    /// The set for a direct read, in which nodes write straight to the client.
     pub fn direct() -> Self {
         Self(DIRECT_FLAG)
     }

@@ -21,7 +21,7 @@ use tenfour_types::{
     ObjectKey, PartRef, UploadId, VersionId,
 };
 
-/// The algorithm and full-object flag of an upload that specifies no checksum: full-object
+/// The checksum of an upload that specifies none, as `(algorithm, is_full_object)`: a full-object
 /// CRC-64/NVME.
 pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
 /// Number of parts fetched per query.
@@ -481,8 +481,8 @@ fn derive_object_checksum(
     }
 }
 
-/// Builds a manifest for completing an upload that does not exist, or is already complete. The
-/// state machine never stores this manifest.
+/// Builds the manifest for the completion command of an upload that does not exist or is already
+/// complete. The state machine never stores this manifest.
 fn placeholder_manifest(upload_id: UploadId, completion: &Completion) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {
@@ -543,7 +543,7 @@ mod tests {
         }
     }
 
-    fn view(checksum: Option<(ChecksumKind, bool)>) -> UploadView {
+    fn upload_view_with(checksum: Option<(ChecksumKind, bool)>) -> UploadView {
         UploadView {
             key: "k".into(),
             upload: UPLOAD_ID,
@@ -571,7 +571,7 @@ mod tests {
             .map(|part| (part.number, part.clone()))
             .collect();
         check_part_order(&completion.parts)
-            .and_then(|()| build_manifest(&view(checksum), &stored_parts, completion))
+            .and_then(|()| build_manifest(&upload_view_with(checksum), &stored_parts, completion))
             .map_err(|error| error.to_string())
     }
 

@@ -88,8 +88,8 @@ pub async fn list(
     }
 }
 
-/// Returns a marker that sorts after almost all keys with this prefix. The caller skips any
-/// remaining keys one by one.
+/// Returns a marker that sorts after almost all keys with this prefix. The caller skips, one by
+/// one, the prefix's keys that sort after the marker.
 fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }

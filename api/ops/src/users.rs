@@ -1,7 +1,7 @@
 //! Refreshes the cached users when a request has an unknown access key.
 //!
-//! Anyone can send unknown access keys, so these queries to the metadata service are coalesced and
-//! rate-limited.
+//! Anyone can send unknown access keys, so the refresh queries to the metadata service are
+//! coalesced and rate-limited.
 
 use crate::{Backend, OpError};
 use std::sync::Arc;
@@ -58,8 +58,8 @@ impl ConfigRefresher {
             None => {}
         }
         let started_at = Instant::now();
-        let response = self.backend.refresh_config().await;
-        let failure = response
+        let refresh_result = self.backend.refresh_config().await;
+        let failure = refresh_result
             .as_ref()
             .err()
             .map(|error| (Instant::now(), error.clone()));
@@ -67,6 +67,6 @@ impl ConfigRefresher {
             started_at,
             failure,
         });
-        response
+        refresh_result
     }
 }

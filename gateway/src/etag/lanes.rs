@@ -6,8 +6,9 @@
 //! larger batches.
 //!
 //! Hashing starts when a caller awaits a run, when enough runs are queued to fill all lanes, or
-//! when every open stream has a queued run. A single open stream is therefore hashed without delay.
-//! The queued runs are hashed together, and a new batch is formed after every [`SLICE_BYTES`].
+//! when every open stream has a queued run. If only one stream is open, it is therefore hashed
+//! without delay. The queued runs are hashed together, and a new batch is formed after every
+//! [`SLICE_BYTES`].
 //!
 //! The queue needs no limit of its own: chunks live in the bounded pool of RDMA-registered memory,
 //! and each request holds only a few stripes.
@@ -55,7 +56,7 @@ struct StreamTable<P> {
     /// Number of streams that are being hashed.
     active_count: usize,
     next_id: u64,
-    stopped: bool,
+    is_stopped: bool,
 }
 
 /// A stream's running checksums.
@@ -71,9 +72,9 @@ struct StreamState<P> {
     /// Queued runs, by number.
     runs: BTreeMap<usize, Run<P>>,
     /// Number of runs hashed so far.
-    hashed_runs: usize,
+    hashed_run_count: usize,
     /// Callers are waiting for all runs whose number is below this value.
-    awaited_runs: usize,
+    awaited_run_count: usize,
 }
 
 struct Run<P> {
@@ -110,7 +111,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
             ready_streams: BTreeSet::new(),
             active_count: 0,
             next_id: 0,
-            stopped: false,
+            is_stopped: false,
         };
         let pool_state = Arc::new(PoolState {
             lanes,
@@ -143,8 +144,8 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         let state = StreamState {
             checksums: Some(checksums),
             runs: BTreeMap::new(),
-            hashed_runs: 0,
-            awaited_runs: 0,
+            hashed_run_count: 0,
+            awaited_run_count: 0,
         };
         table.streams.insert(id, state);
         Stream {
@@ -156,7 +157,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
 
 impl<P> Drop for Md5Threads<P> {
     fn drop(&mut self) {
-        self.shared.table.lock().stopped = true;
+        self.shared.table.lock().is_stopped = true;
         self.shared.work_available.notify_all();
         for thread in self.threads.drain(..) {
             // Ignore the error: the panic hook has already reported a thread's panic.
@@ -238,7 +239,7 @@ impl<P> RunSubmitter<P> {
                     completion,
                 },
             );
-            table.update_ready(self.stream_id);
+            table.update_ready_entry(self.stream_id);
         }
         self.shared.wake_thread_if_needed(&table);
         PendingHash {
@@ -278,22 +279,22 @@ impl<P> PendingHash<P> {
 
 impl<P> StreamTable<P> {
     /// Updates the stream's entry in [`StreamTable::ready_streams`].
-    fn update_ready(&mut self, stream_id: u64) {
+    fn update_ready_entry(&mut self, stream_id: u64) {
         let Some(state) = self.streams.get(&stream_id) else {
             return;
         };
         self.ready_streams.remove(&(true, stream_id));
         self.ready_streams.remove(&(false, stream_id));
-        if state.checksums.is_some() && state.runs.contains_key(&state.hashed_runs) {
+        if state.checksums.is_some() && state.runs.contains_key(&state.hashed_run_count) {
             self.ready_streams
-                .insert((state.awaited_runs <= state.hashed_runs, stream_id));
+                .insert((state.awaited_run_count <= state.hashed_run_count, stream_id));
         }
     }
 
     fn mark_awaited(&mut self, stream_id: u64, run_count: usize) {
         if let Some(state) = self.streams.get_mut(&stream_id) {
-            state.awaited_runs = state.awaited_runs.max(run_count);
-            self.update_ready(stream_id);
+            state.awaited_run_count = state.awaited_run_count.max(run_count);
+            self.update_ready_entry(stream_id);
         }
     }
 
@@ -303,7 +304,7 @@ impl<P> StreamTable<P> {
         self.streams.remove(&stream_id)
     }
 
-    fn is_due(&self, lane_count: usize) -> bool {
+    fn is_batch_due(&self, lane_count: usize) -> bool {
         let Some((not_awaited, _)) = self.ready_streams.first() else {
             return false;
         };
@@ -321,7 +322,7 @@ impl<P> StreamTable<P> {
             let Some(state) = self.streams.get_mut(&stream_id) else {
                 continue;
             };
-            if let Some(run) = state.runs.remove(&state.hashed_runs)
+            if let Some(run) = state.runs.remove(&state.hashed_run_count)
                 && let Some(checksums) = state.checksums.take()
             {
                 active_streams.push(ActiveStream {
@@ -352,12 +353,12 @@ impl<P> StreamTable<P> {
             };
             state.checksums = Some(checksums);
             if run.chunks.is_empty() {
-                state.hashed_runs += 1;
+                state.hashed_run_count += 1;
                 completions.push(run.completion);
             } else {
-                state.runs.insert(state.hashed_runs, run);
+                state.runs.insert(state.hashed_run_count, run);
             }
-            self.update_ready(stream_id);
+            self.update_ready_entry(stream_id);
         }
         completions
     }
@@ -365,7 +366,7 @@ impl<P> StreamTable<P> {
 
 impl<P> PoolState<P> {
     fn wake_thread_if_needed(&self, table: &StreamTable<P>) {
-        if table.is_due(self.lanes.lanes()) {
+        if table.is_batch_due(self.lanes.lanes()) {
             self.work_available.notify_one();
         }
     }
@@ -374,8 +375,8 @@ impl<P> PoolState<P> {
 impl<P: AsRef<[u8]>> PoolState<P> {
     fn run(&self) {
         let mut table = self.table.lock();
-        while !table.stopped {
-            if !table.is_due(self.lanes.lanes()) {
+        while !table.is_stopped {
+            if !table.is_batch_due(self.lanes.lanes()) {
                 self.work_available.wait(&mut table);
                 continue;
             }

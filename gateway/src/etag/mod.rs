@@ -118,14 +118,14 @@ impl EtagFactory {
     /// Starts hashing an object of `size` bytes.
     pub(crate) fn new_hasher(&self, size: u64, options: EtagOptions) -> EtagHasher {
         let EtagOptions {
-            needs_md5: md5,
+            needs_md5,
             needs_crc64,
             is_random,
             is_encrypted,
         } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
         let fast_hasher = is_fast.then(|| Box::new(new_fast_hasher(size)));
-        let computes_md5 = md5 || !(is_fast || is_random);
+        let computes_md5 = needs_md5 || !(is_fast || is_random);
         let md5_thread_computes_crc = is_encrypted && computes_md5 && !is_fast;
         let md5 = computes_md5.then(|| {
             self.md5_threads
@@ -226,11 +226,11 @@ impl EtagHasher {
             .map(|stream| stream.finish().ok_or(HashError))
             .transpose()?;
         let (md5, crc64) = stream_digests.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
-        let fast_etag_value = self.fast_hasher.map(|hasher| fast_etag(&hasher));
+        let fast_etag = self.fast_hasher.map(|hasher| finalize_fast_etag(&hasher));
         let etag = self
             .is_random
             .then(random_etag)
-            .or(fast_etag_value)
+            .or(fast_etag)
             .or(md5.map(|md5| ETag { md5, parts: None }))
             .ok_or(HashError)?;
         Ok(ComputedDigests {
@@ -254,7 +254,7 @@ fn new_fast_hasher(size: u64) -> blake3::Hasher {
     hasher
 }
 
-fn fast_etag(hasher: &blake3::Hasher) -> ETag {
+fn finalize_fast_etag(hasher: &blake3::Hasher) -> ETag {
     let mut digest = [0; 16];
     hasher.finalize_xof().fill(&mut digest);
     ETag {
@@ -279,7 +279,7 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
             });
         }
     }
-    fast_etag(&hasher)
+    finalize_fast_etag(&hasher)
 }
 
 /// Submits one object's stripes to the MD5 threads.
@@ -338,8 +338,11 @@ mod tests {
                 package.unfilled_space(chunk.len()).copy_from_slice(chunk);
                 package.advance(chunk.len());
                 hasher.add_plaintext(package).await.unwrap();
-                let pending = hasher.plaintext_queue.pending_packages();
-                assert!(pending <= 136, "too many packages await hashing: {pending}");
+                let pending_count = hasher.plaintext_queue.pending_packages();
+                assert!(
+                    pending_count <= 136,
+                    "too many packages await hashing: {pending_count}"
+                );
             }
             let digests = hasher.finish().await.unwrap();
             assert_eq!(digests.crc64, expected.crc64.filter(|_| needs_crc64));

@@ -18,7 +18,7 @@ const PACKAGES_PER_RUN: usize = 8;
 /// data is received. Waiting for several runs at once reduces the number of waits; each wait costs
 /// two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
-/// Limit on pending runs that is divided among all requests while only a few objects are being
+/// Total number of pending runs that the requests share equally while only a few objects are being
 /// hashed.
 const PENDING_RUNS_TOTAL: usize = 16;
 
@@ -27,7 +27,7 @@ const PENDING_RUNS_TOTAL: usize = 16;
 pub(super) struct PlaintextQueue {
     current_run: Vec<Chunk>,
     /// Number of runs submitted so far.
-    submitted_runs: usize,
+    submitted_run_count: usize,
     pending_runs: VecDeque<PendingHash>,
 }
 
@@ -63,9 +63,9 @@ impl PlaintextQueue {
         self.pending_runs.push_back(
             submitter
                 .0
-                .submit(self.submitted_runs, self.current_run.drain(..)),
+                .submit(self.submitted_run_count, self.current_run.drain(..)),
         );
-        self.submitted_runs += 1;
+        self.submitted_run_count += 1;
     }
 
     /// Waits until at most `max_pending` runs are pending. Runs are hashed in order, so awaiting

@@ -22,8 +22,8 @@ pub(super) struct UnavailableDisks<'a> {
     map: &'a ClusterMap,
     reject_reasons: BTreeMap<DiskId, RejectReason>,
     health: HealthView,
-    /// Whether to also avoid disks that are slow, or that reject writes for a reason other than
-    /// being full.
+    /// Whether to also avoid degraded disks: those that are slow, or that reject writes for a
+    /// reason other than being full.
     avoids_degraded_disks: bool,
     /// Upper bound of [`Self::min_tolerance`].
     min_tolerance_cap: Tolerance,
@@ -218,13 +218,13 @@ impl<'a> UnavailableDisks<'a> {
                 format!("{count} {unit}s")
             }
         };
-        let risk_message = "a new object would not survive the loss of";
+        let risk_prefix = "a new object would not survive the loss of";
         let reason = match (nodes, disks) {
             (_, 0) => "there is no space for a new object".to_owned(),
-            (0, _) => format!("{risk_message} {}", format_count(disks, "disk")),
-            _ if nodes == disks => format!("{risk_message} {}", format_count(nodes, "node")),
+            (0, _) => format!("{risk_prefix} {}", format_count(disks, "disk")),
+            _ if nodes == disks => format!("{risk_prefix} {}", format_count(nodes, "node")),
             _ => format!(
-                "{risk_message} {}, or of {}",
+                "{risk_prefix} {}, or of {}",
                 format_count(nodes, "node"),
                 format_count(disks, "disk")
             ),

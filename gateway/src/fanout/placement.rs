@@ -69,7 +69,8 @@ pub(super) async fn reserve(
 }
 
 /// A placement group, the disks that it assigns to the shards (`home_disks`), and the disks that
-/// the shards are first written to (`initial_disks`). The entries of omitted shards are not used.
+/// the shards are first written to (`initial_disks`). The entries for shards that a shortened
+/// stripe omits are unused.
 pub(super) struct Placement {
     shape: Shape,
     pub(super) group: PlacementGroupId,
@@ -86,8 +87,9 @@ impl Placement {
     }
 
     /// Chooses a placement, preferably one whose disks are all responsive; unavailable disks get
-    /// substitutes at once. If too few are healthy, falls back to slow or rejecting disks, and then
-    /// retries briefly. Also returns the failure tolerance that the placement had to meet.
+    /// substitutes at once. If too few disks are healthy, also uses disks that are slow or have
+    /// rejected writes. If that fails too, retries briefly. Also returns the failure tolerance that
+    /// the placement had to meet.
     async fn choose(
         gateway_state: &Shared,
         stripe_id: StripeId,
@@ -117,7 +119,8 @@ impl Placement {
                     seed,
                 );
                 if let Some(placement) = placement.filter(|placement| {
-                    // A narrow stripe may still fit, but a full cluster rejects objects of every size.
+                    // A stripe with fewer shards than the cluster map's shape may still fit, but a
+                    // full cluster rejects objects of every size.
                     (shape >= map.shape() || unavailable_disks.has_enough_space())
                         && unavailable_disks
                             .meets_min_tolerance(&placement.initial_disks.map(Some), shape)
@@ -159,14 +162,14 @@ impl Placement {
                 break;
             }
             let group_id = map.choose_group(seed.wrapping_add(attempt))?;
-            let row = map.placement_group(group_id)?;
+            let placement_group_entry = map.placement_group(group_id)?;
             let unavailable_shards: Vec<_> = shape
                 .shards()
-                .filter(|index| is_unavailable(row.slot(*index).disk))
+                .filter(|index| is_unavailable(placement_group_entry.slot(*index).disk))
                 .collect();
             let excess_fill = shape
                 .shards()
-                .map(|index| disk_fill.excess_units(row.slot(index).disk))
+                .map(|index| disk_fill.excess_units(placement_group_entry.slot(index).disk))
                 .sum();
             let is_ideal = unavailable_shards.is_empty() && excess_fill == 0;
             if best_group
@@ -189,7 +192,7 @@ impl Placement {
             .each_ref()
             .map(|slot| slot.disk);
         let mut initial_disks = home_disks;
-        // A narrow stripe need not be spread more evenly than the cluster's other stripes.
+        // A stripe with few shards need not be spread more evenly than the cluster's other stripes.
         let overcrowded_shards =
             map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
                 !is_unavailable(disk)
@@ -391,13 +394,14 @@ mod tests {
         // Both disk sizes have the same weight in the placement groups.
         let capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
         let free_bytes: Vec<u64> = map.disks.keys().map(|disk| capacity(*disk)).collect();
-        let optimum =
+        let max_stripe_count =
             free_capacity(&free_bytes, Shape::FULL).full_tolerance_bytes / TOTAL_SHARDS as u64;
-        let [untracked_count, tracked_count] =
+        let [count_without_tracking, count_with_tracking] =
             [false, true].map(|tracks_fill| count_stripes_on_14_nodes(&map, capacity, tracks_fill));
         assert!(
-            tracked_count > optimum * 9 / 10 && tracked_count <= optimum,
-            "{tracked_count} of {optimum} possible stripes span 14 nodes with fill tracking, {untracked_count} without"
+            count_with_tracking > max_stripe_count * 9 / 10
+                && count_with_tracking <= max_stripe_count,
+            "{count_with_tracking} of {max_stripe_count} possible stripes span 14 nodes with fill tracking, {count_without_tracking} without"
         );
     }
 

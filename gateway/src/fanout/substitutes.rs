@@ -105,10 +105,10 @@ impl Fanout<'_> {
     /// full disk is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let reject_reasons = self.shared.nodes.rejecting_disks();
-        let is_counted = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
+        let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
         self.attempts
             .iter()
-            .filter(|attempt| attempt.index == index && is_counted(attempt.disk))
+            .filter(|attempt| attempt.index == index && counts_as_attempt(attempt.disk))
             .count()
     }
 

@@ -116,8 +116,8 @@ impl Gather {
                 .is_some_and(|placement_group| !placement_group.slot(index).sources.is_empty())
     }
 
-    /// Returns whether an unavailable shard may soon be available, because the map shows one of its
-    /// holders as up.
+    /// Returns whether an unavailable shard may soon be available: one of its holders is on a node
+    /// that the map shows as up, and has not reported that it lacks a good copy.
     fn may_recover(&self, index: ShardIndex) -> bool {
         if self.excluded_parity_shards.contains(&index) {
             return false;

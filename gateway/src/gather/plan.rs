@@ -62,7 +62,7 @@ impl ShardState {
             .is_some_and(|in_flight_range| covers(in_flight_range, range))
     }
 
-    fn is_lost(&self) -> bool {
+    fn is_failed_or_late(&self) -> bool {
         self.is_failed || self.is_late
     }
 }
@@ -158,11 +158,11 @@ pub(super) fn plan_fetches(
         })
     };
     let should_request = |shard_range: &&ShardRange| {
-        !shards[shard_range.index.get()].is_lost()
+        !shards[shard_range.index.get()].is_failed_or_late()
             && !shards[shard_range.index.get()].is_in_flight(&shard_range.block_range)
     };
     let Some((rebuild_range, unavailable_shards)) = covering_range(
-        missing_ranges().filter(|shard_range| shards[shard_range.index.get()].is_lost()),
+        missing_ranges().filter(|shard_range| shards[shard_range.index.get()].is_failed_or_late()),
     ) else {
         return FetchPlan::Fetch(
             missing_ranges()
@@ -185,7 +185,7 @@ pub(super) fn plan_fetches(
             source_count += 1;
             continue;
         }
-        if shard.is_lost() {
+        if shard.is_failed_or_late() {
             continue;
         }
         let is_in_flight = shard.is_in_flight(&rebuild_range);
@@ -246,7 +246,7 @@ mod tests {
         super::initial_states(Shape::FULL)
     }
 
-    fn ranges_of_full_stripe(range: Range<usize>) -> Vec<ShardRange> {
+    fn shard_ranges_in_full_stripe(range: Range<usize>) -> Vec<ShardRange> {
         needed_ranges(StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap(), range)
     }
 
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn small_range_fetches_one_block() {
         let shard_ranges =
-            ranges_of_full_stripe(SHARD_BYTES_MAX + 20_000..SHARD_BYTES_MAX + 20_001);
+            shard_ranges_in_full_stripe(SHARD_BYTES_MAX + 20_000..SHARD_BYTES_MAX + 20_001);
         assert_eq!(
             unwrap_fetches(plan_fetches(&shard_ranges, &initial_states())),
             [(1, CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES)]
@@ -309,14 +309,14 @@ mod tests {
         assert!(
             shard_ranges
                 .iter()
-                .all(|need| need.block_range == (0..shard_bytes)),
+                .all(|needed_range| needed_range.block_range == (0..shard_bytes)),
             "{shard_ranges:?}"
         );
     }
 
     #[test]
     fn lost_blocks_are_fetched_from_exactly_ten_shards() {
-        let shard_ranges = ranges_of_full_stripe(5..6);
+        let shard_ranges = shard_ranges_in_full_stripe(5..6);
         let mut shards = initial_states();
         shards[0].is_failed = true;
         shards[3].is_late = true;
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn full_stripe_with_four_lost_shards_needs_ten_fetches() {
-        let shard_ranges = ranges_of_full_stripe(0..STRIPE_DATA_BYTES_MAX);
+        let shard_ranges = shard_ranges_in_full_stripe(0..STRIPE_DATA_BYTES_MAX);
         let mut shards = initial_states();
         for lost_index in [0, 4, 7, 12] {
             shards[lost_index].is_failed = true;
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn late_shard_is_hedged_with_one_parity_shard() {
-        let shard_ranges = ranges_of_full_stripe(0..STRIPE_DATA_BYTES_MAX);
+        let shard_ranges = shard_ranges_in_full_stripe(0..STRIPE_DATA_BYTES_MAX);
         let mut shards = initial_states();
         for (index, shard) in shards.iter_mut().enumerate().take(DATA_SHARDS) {
             shard
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn late_shards_are_awaited_if_too_few_others_remain() {
-        let shard_ranges = ranges_of_full_stripe(0..100);
+        let shard_ranges = shard_ranges_in_full_stripe(0..100);
         let mut shards = initial_states();
         for shard in &mut shards[0..5] {
             shard.is_late = true;
@@ -411,7 +411,7 @@ mod tests {
     fn partial_read_with_lost_shard_fetches_each_shard_at_most_once() {
         // The end of shard 2, all of shard 3 and the start of shard 4.
         let shard_ranges =
-            ranges_of_full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
+            shard_ranges_in_full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
         let mut shards = initial_states();
         assert_eq!(
             unwrap_fetches(plan_fetches(&shard_ranges, &shards)).len(),
@@ -441,7 +441,7 @@ mod tests {
         /// no lost shard.
         #[test]
         fn one_round_of_fetches_suffices_with_any_four_shards_lost(
-            needs in any_shard_ranges(),
+            needed_shard_ranges in any_shard_ranges(),
             lost_shards in prop::collection::btree_set(0..TOTAL_SHARDS, 0..=4),
             is_late: bool,
         ) {
@@ -449,22 +449,22 @@ mod tests {
             for shard in &lost_shards {
                 (shards[*shard].is_failed, shards[*shard].is_late) = (!is_late, is_late);
             }
-            let requests = unwrap_fetches(plan_fetches(&needs, &shards));
+            let requests = unwrap_fetches(plan_fetches(&needed_shard_ranges, &shards));
             prop_assert!(requests.len() <= DATA_SHARDS && requests.iter().all(|(index, _)| !lost_shards.contains(index)));
-            let is_degraded = needs.iter().any(|need| lost_shards.contains(&need.index.get()));
-            prop_assert_eq!(requests.len(), if is_degraded { DATA_SHARDS } else { needs.len() });
+            let is_degraded = needed_shard_ranges.iter().any(|needed_range| lost_shards.contains(&needed_range.index.get()));
+            prop_assert_eq!(requests.len(), if is_degraded { DATA_SHARDS } else { needed_shard_ranges.len() });
             for (index, range) in requests {
                 prop_assert!(shards[index].received_ranges.is_empty(), "a shard was requested twice");
                 shards[index].received_ranges.push(range);
             }
-            prop_assert!(has_enough_shards(&needs, &shards));
+            prop_assert!(has_enough_shards(&needed_shard_ranges, &shards));
         }
 
         /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always
         /// in flight until enough shards have arrived.
         #[test]
         fn gather_completes_if_any_four_shards_are_lost_midway(
-            needs in any_shard_ranges(),
+            needed_shard_ranges in any_shard_ranges(),
             lost_shards in prop::collection::btree_set(0..TOTAL_SHARDS, 0..=4),
             is_late: bool,
             arrival_order in prop::collection::vec(any::<prop::sample::Index>(), 8),
@@ -472,8 +472,8 @@ mod tests {
             let mut shards = initial_states();
             let mut requests = Vec::new();
             let mut arrival_order = arrival_order.iter().cycle();
-            while !has_enough_shards(&needs, &shards) {
-                for (index, range) in unwrap_fetches(plan_fetches(&needs, &shards)) {
+            while !has_enough_shards(&needed_shard_ranges, &shards) {
+                for (index, range) in unwrap_fetches(plan_fetches(&needed_shard_ranges, &shards)) {
                     shards[index].in_flight_range = Some(range.clone());
                     requests.push((index, range));
                 }

@@ -1,5 +1,6 @@
-//! Bucket replication: the configuration, and which changes it queues. The metadata groups keep the
-//! queue, and the crate `tenfour-remote` sends it. [`replica`] is the receiving side.
+//! Bucket replication: the configuration, and the selection of changes to replicate. The metadata
+//! groups store the queue of changes, and the crate `tenfour-remote` sends them. [`replica`] is the
+//! receiving side.
 
 pub mod replica;
 
@@ -14,7 +15,8 @@ use tenfour_metadata_client::api::{Bucket, IndexCommand, Precondition};
 use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{Attributes, Level, Versioning};
 
-/// Allows replicating into a bucket of a remote, with the operator's credentials for that remote.
+/// IAM action that allows replicating into a bucket of a remote (another S3 store), using the
+/// operator's credentials for that remote.
 pub const USE_REMOTE_ACTION: &str = "tenfour:UseRemote";
 
 /// A bucket of a remote.
@@ -25,7 +27,7 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// The resource of [`USE_REMOTE_ACTION`].
+    /// Returns the resource ARN against which [`USE_REMOTE_ACTION`] is authorized.
     pub fn arn(&self) -> String {
         format!("arn:aws:tenfour:::remote/{self}")
     }
@@ -40,7 +42,8 @@ impl std::fmt::Display for Destination {
 /// Checks a destination before a configuration is stored.
 #[async_trait::async_trait]
 pub trait DestinationCheck: Send + Sync {
-    /// Fails unless `destination` exists, keeps versions, and can receive replicas of `source`.
+    /// Fails unless `destination` exists, has versioning enabled, and can receive replicas of
+    /// `source`.
     async fn check(&self, source: &Bucket, destination: &Destination) -> Result<(), Rejection>;
 }
 
@@ -48,16 +51,18 @@ pub trait DestinationCheck: Send + Sync {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rule {
     pub filter: Filter,
-    /// The storage class of replicas; `None` keeps that of each version.
+    /// The storage class of replicas; `None` keeps each version's own storage class.
     pub storage_class: Option<String>,
-    /// The destination's key for replicas of SSE-KMS versions; `None` for its default key.
+    /// The KMS key with which the destination encrypts replicas of SSE-KMS versions. `None` selects
+    /// the destination's default key.
     pub kms_key_id: Option<String>,
 }
 
 /// A bucket's replication configuration, as stored in its settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationConfig {
-    /// Flattened, because the links to a remote are found by the field `remote`.
+    /// Flattened, because the buckets that use a remote are found by the top-level JSON field
+    /// `remote`.
     #[serde(flatten)]
     pub destination: Destination,
     /// Highest priority first.
@@ -71,8 +76,8 @@ pub struct ReplicationConfig {
 }
 
 impl ReplicationConfig {
-    /// Creates the successor of `previous`. Existing versions are scanned again only if that could
-    /// select other versions, or send them elsewhere.
+    /// Creates a configuration that replaces `previous`. Existing versions are scanned again only
+    /// if the filters or the destination have changed.
     pub fn new(
         destination: Destination,
         rules: Vec<Rule>,
@@ -149,8 +154,9 @@ fn new_scan_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Adapts a command that may add a version: orders the version by time, and queues it if a rule
-/// selects it. The commit is rejected if `settings` are stale, so no version escapes a new rule.
+/// Prepares a command that may add a version: sets the version id's `order` to the current time,
+/// and marks the version for replication if a rule selects it. The commit is rejected if `settings`
+/// are stale, so no version escapes a new rule.
 pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Level) -> IndexCommand {
     if settings.versioning != Versioning::Enabled || level < REMOTES_LEVEL {
         return command;
@@ -174,7 +180,8 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
             marker,
             ..
         } => (key, marker, None),
-        // An imported version is queued like a client's, but a replica is not.
+        // An imported version is queued like a version that a client wrote. A replica is not
+        // queued.
         IndexCommand::PlaceVersion {
             key,
             manifest,
@@ -191,9 +198,9 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
         }
         _ => return command,
     };
-    // Replicas keep their ids, and ids determine which version is current. Log indexes of two
-    // clusters cannot be compared, so without this an old version that arrives after a failover
-    // could hide a newer write.
+    // Replicas keep their ids, and ids determine which version is current. Order ids by time,
+    // because the Raft log indexes of two clusters cannot be compared. Otherwise an old version
+    // that arrives after a failover could hide a newer write.
     new_version.attributes.id.order = now_ms();
     let Some(config) = ReplicationConfig::for_bucket(settings) else {
         return command;
@@ -209,7 +216,8 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
         ReplicationStatus::Pending.write_to(&mut manifest.headers);
     }
     match command {
-        // As in S3, the markers of lifecycle rules stay here. Only they have this precondition.
+        // As in S3, delete markers that lifecycle rules create are not replicated. Only those
+        // markers have a `Version` precondition.
         IndexCommand::DeleteVersion {
             bucket,
             key,
@@ -290,9 +298,9 @@ mod tests {
     #[test]
     fn only_a_changed_selection_or_a_resync_starts_a_new_scan() {
         let first = config(vec![rule("a/", true)], None);
-        let successor = |prefix| config(vec![rule(prefix, true)], Some(&first));
-        assert_eq!(successor("a/").scan_id(), first.scan_id());
-        assert_ne!(successor("b/").scan_id(), first.scan_id());
+        let config_with_prefix = |prefix| config(vec![rule(prefix, true)], Some(&first));
+        assert_eq!(config_with_prefix("a/").scan_id(), first.scan_id());
+        assert_ne!(config_with_prefix("b/").scan_id(), first.scan_id());
         let resync = first.with_resync().scan();
         assert_ne!(resync.id, first.scan_id());
         assert!(resync.filters[0].includes_existing && !first.scan().filters[0].includes_existing);

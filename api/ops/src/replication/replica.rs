@@ -1,8 +1,9 @@
 //! The receiving side of replication between two tenfour clusters.
 //!
 //! A replica is an ordinary PutObject, CreateMultipartUpload or DeleteObject with headers that give
-//! the original's version id, time and ETag. Their names start with `x-amz-`, so a signature must
-//! cover them. A replica that the key already has is rejected with `PreconditionFailed`.
+//! the original's version id, time and ETag. The header names start with `x-amz-`, so the signature
+//! must cover them. If the key already has that version, the request is rejected with
+//! `PreconditionFailed`.
 
 use super::DOCUMENT_NAME;
 use crate::conditions::parse_etag;
@@ -16,13 +17,14 @@ use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
 use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versioning};
 
-/// The version id, as a listing marker, which includes the position of a null or imported version.
+/// The version id, in the format of a listing marker. That format also gives the sort position of a
+/// null or imported version.
 const VERSION_HEADER: &str = "x-amz-tenfour-replica-version";
 /// `Last-Modified`, in milliseconds since the Unix epoch.
 const MODIFIED_HEADER: &str = "x-amz-tenfour-replica-modified";
 const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
 /// Response header of GetBucketVersioning, with the [`bucket_fingerprint`]. It tells a sender that
-/// the bucket accepts replicas with their identity.
+/// the bucket accepts replicas and keeps their version id, time and ETag.
 pub const FINGERPRINT_HEADER: &str = "x-tenfour-bucket";
 
 const PRECONDITION_HEADERS: [&str; 4] = [
@@ -35,12 +37,13 @@ const PRECONDITION_HEADERS: [&str; 4] = [
 /// The end of the year 9999, after which dates cannot be formatted.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Distinguishes a bucket from those of other clusters, under whatever address it is reached.
+/// Returns a string that distinguishes a bucket from the buckets of other clusters, regardless of
+/// the address used to reach it.
 pub fn bucket_fingerprint(bucket: &Bucket) -> String {
     format!("{}-{}-{}", bucket.name, bucket.id.0, bucket.created_ms)
 }
 
-/// Returns the headers with which a sender passes on an identity.
+/// Returns the request headers that carry a version's id, time and ETag to the destination.
 pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)> {
     let mut headers = vec![
         (VERSION_HEADER, identity.id.to_marker()),
@@ -50,7 +53,7 @@ pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)
     headers
 }
 
-/// The identity that a request gives its version.
+/// The original version's id, time and ETag, parsed from a replication request.
 #[derive(Clone, Debug)]
 pub struct Replica(VersionIdentity);
 
@@ -67,7 +70,7 @@ impl Replica {
             Rejection::new("InvalidArgument", message)
         };
         let id = match version.and_then(|text| text.parse().ok()) {
-            // Later writes of the key need higher orders.
+            // Limit `order`, because later writes of the key must be able to use higher values.
             Some(VersionRef::Id(id)) if id.foreign.is_some() || id.order <= TIME_MS_MAX => id,
             _ => return Err(invalid(VERSION_HEADER)),
         };
@@ -84,7 +87,8 @@ impl Replica {
         })))
     }
 
-    /// Returns the action that a replica needs in addition to those of its operation.
+    /// Returns the IAM action that a replication request needs in addition to its S3 operation's
+    /// actions.
     pub fn required_action(
         operation: &str,
         has_version_id: bool,

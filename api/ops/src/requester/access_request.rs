@@ -129,7 +129,7 @@ impl AccessRequest {
     pub fn with_required_action(&self, action: &'static str) -> Self {
         self.with_details(AccessDetails {
             actions: [&self.details.actions[..], &[action]].concat(),
-            ..self.details.clone_without_context()
+            ..self.details.clone_without_cached_context()
         })
     }
 
@@ -144,7 +144,7 @@ impl AccessRequest {
                 &extra_condition_keys,
             ]
             .concat(),
-            ..self.details.clone_without_context()
+            ..self.details.clone_without_cached_context()
         })
     }
 
@@ -164,7 +164,7 @@ impl AccessRequest {
         self.with_details(AccessDetails {
             ignored_prefixes,
             extra_condition_keys: retained_keys.cloned().chain(extra_condition_keys).collect(),
-            ..self.details.clone_without_context()
+            ..self.details.clone_without_cached_context()
         })
     }
 
@@ -172,15 +172,15 @@ impl AccessRequest {
     pub fn with_prerequisite(&self, prerequisite: Self) -> Self {
         self.with_details(AccessDetails {
             prerequisite: Some(prerequisite),
-            ..self.details.clone_without_context()
+            ..self.details.clone_without_cached_context()
         })
     }
 
-    /// Records who initiated the multipart upload.
+    /// Returns a copy with the canonical id of the multipart upload's initiator.
     pub fn with_initiator(&self, initiator: Option<String>) -> Self {
         self.with_details(AccessDetails {
             initiator,
-            ..self.details.clone_without_context()
+            ..self.details.clone_without_cached_context()
         })
     }
 
@@ -188,7 +188,7 @@ impl AccessRequest {
     pub fn with_object(&self, attributes: Option<Attributes>) -> Self {
         self.with_details(AccessDetails {
             object: attributes.map_or(ObjectState::Absent, ObjectState::Present),
-            ..self.details.clone_without_context()
+            ..self.details.clone_without_cached_context()
         })
     }
 
@@ -230,8 +230,8 @@ impl AccessRequest {
     }
 
     /// Authorizes the request against the cached configuration, and returns the bucket. On failure,
-    /// refreshes the configuration and retries. Anonymous requests are not retried, because the
-    /// configuration was already refreshed for them.
+    /// refreshes the configuration and retries. An anonymous request is not retried, because the
+    /// configuration was already refreshed for that request.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.requester.is_anonymous() => {
@@ -280,7 +280,7 @@ impl AccessRequest {
         self.with_details(AccessDetails {
             actions: vec![action],
             prerequisite: None,
-            ..self.details.clone_without_context()
+            ..self.details.clone_without_cached_context()
         })
         .is_allowed(config)
     }
@@ -352,7 +352,7 @@ impl AccessRequest {
             is_allowed: false,
             reason: reason.to_owned(),
         };
-        let query_for_action = |action| AccessQuery {
+        let access_query_for = |action| AccessQuery {
             action,
             resource: &self.details.resource,
         };
@@ -363,7 +363,7 @@ impl AccessRequest {
             return is_allowed
                 || self.requester.record_decision(
                     identity,
-                    query_for_action(""),
+                    access_query_for(""),
                     denial("only the bucket owner and root may perform this operation"),
                 );
         }
@@ -372,7 +372,7 @@ impl AccessRequest {
                 denial("the policies depend on the object's tags, which were not looked up");
             return self
                 .requester
-                .record_decision(identity, query_for_action(""), decision);
+                .record_decision(identity, access_query_for(""), decision);
         }
         let policies =
             settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
@@ -382,7 +382,7 @@ impl AccessRequest {
         {
             return self.requester.record_decision(
                 identity,
-                query_for_action(""),
+                access_query_for(""),
                 denial("the bucket's policy cannot be parsed"),
             );
         }
@@ -407,7 +407,7 @@ impl AccessRequest {
             self.requester.decide(
                 &applicable_policies,
                 identity,
-                query_for_action(action),
+                access_query_for(action),
                 || self.condition_context(config, identity),
             )
         })
@@ -429,13 +429,13 @@ impl AccessRequest {
         } else {
             action
         };
-        let ignores_public = || PublicAccessBlock::from_settings(settings).ignore_public_acls;
+        let ignores_public_acls = || PublicAccessBlock::from_settings(settings).ignore_public_acls;
         stored_acls::find_grant(
             (bucket, settings),
             self.object_attributes(),
             identity,
             action,
-            ignores_public,
+            ignores_public_acls,
         )
     }
 
@@ -466,7 +466,7 @@ impl AccessRequest {
 }
 
 impl AccessDetails {
-    fn clone_without_context(&self) -> Self {
+    fn clone_without_cached_context(&self) -> Self {
         Self {
             actions: self.actions.clone(),
             main_action: self.main_action,
@@ -509,7 +509,8 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 }
 
 impl Authorize for AccessRequest {
-    /// Temporary credentials count as their user or role, so that more sessions get no more turns.
+    /// Temporary credentials map to their user or role, so that opening more sessions does not
+    /// increase a user's share of a fair queue.
     fn account(&self) -> &str {
         match self
             .requester

@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tenfour_types::bugs::{Bug, is_planted};
 
-/// Name of the settings document with the public access block.
+/// Name of the bucket settings document that holds the public access block.
 pub const PUBLIC_ACCESS_DOCUMENT: &str = "publicAccessBlock";
 
 /// A bucket's public access block.
@@ -46,7 +46,7 @@ impl PublicAccessBlock {
 
 /// A bucket's parsed policy.
 pub(super) struct BucketPolicies {
-    /// `None` if the policy cannot be parsed, which denies everyone except root.
+    /// `None` if the policy cannot be parsed. Everyone except root is then denied access.
     pub(super) policy: Option<NamedPolicy>,
     /// Whether the policy's conditions may depend on object tags.
     pub(super) uses_object_tags: bool,

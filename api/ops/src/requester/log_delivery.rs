@@ -60,7 +60,7 @@ impl LogDeliveryDecision {
                 .and_then(|policies| policies.policy.as_ref()),
             &request,
         );
-        let grant = stored_acls::bucket_acl(target_bucket, &settings).allow_reason(
+        let acl_grant = stored_acls::bucket_acl(target_bucket, &settings).allow_reason(
             AclResource::Bucket,
             (&principal, None),
             PUT_OBJECT,
@@ -68,7 +68,7 @@ impl LogDeliveryDecision {
         );
         if statements.iter().any(|statement| !statement.is_allow) {
             Self::Denied
-        } else if grant.is_some() || !statements.is_empty() {
+        } else if acl_grant.is_some() || !statements.is_empty() {
             Self::Granted
         } else {
             Self::Unspecified

@@ -1,8 +1,9 @@
-//! Finds out what a requester may do, so that the console offers only that. Probes use the same
-//! code as real requests, authorize nothing, and are not audited.
+//! Determines which actions a requester may perform, so that the console offers only those. A probe
+//! is a trial authorization: it uses the same code as a real request, but grants no access and is
+//! not audited.
 //!
-//! A probe has no request headers and no object tags, so conditions on those are evaluated as if
-//! they were absent.
+//! A probe has no request headers and no object tags, so the condition keys that come from headers
+//! or tags are absent.
 
 use super::bucket_policies::BucketPolicies;
 use super::{AccessQuery, Requester, identity_policies};
@@ -17,7 +18,7 @@ const ARN_PREFIX: &str = "arn:aws:s3:::";
 /// Maximum number of prefixes that are examined in one bucket.
 const PREFIXES_MAX: usize = 200;
 
-/// Any of these makes a prefix worth showing.
+/// The console shows a prefix if any of these actions is allowed on it.
 const BROWSING_ACTIONS: [&str; 3] = [LIST_BUCKET, GET_OBJECT, PUT_OBJECT];
 const OBJECT_ACTIONS: [&str; 9] = [
     GET_OBJECT,
@@ -64,7 +65,7 @@ pub struct Probe<'a> {
 }
 
 impl<'a> Probe<'a> {
-    /// `identity` is that of `requester` in `config`.
+    /// `identity` must be the result of `requester.identity(config)`.
     pub fn new(config: &'a Config, requester: &Requester, identity: Arc<Identity>) -> Self {
         let is_tls = requester
             .request_context()
@@ -78,7 +79,7 @@ impl<'a> Probe<'a> {
             config,
             requester: requester
                 .unaudited()
-                .with_condition_keys(owned(&condition_keys)),
+                .with_condition_keys(to_owned_pairs(&condition_keys)),
             identity,
             own_resources: Vec::new(),
         };
@@ -88,12 +89,12 @@ impl<'a> Probe<'a> {
             .iter()
             .chain(&probe.identity.session_policies);
         probe.own_resources = policies
-            .flat_map(|policy| probe.resources_of(policy))
+            .flat_map(|policy| probe.policy_resources(policy))
             .collect();
         probe
     }
 
-    fn resources_of(&self, policy: &NamedPolicy) -> Vec<String> {
+    fn policy_resources(&self, policy: &NamedPolicy) -> Vec<String> {
         let request = Request {
             principal: &self.identity.principal,
             action: "",
@@ -108,17 +109,17 @@ impl<'a> Probe<'a> {
             .collect()
     }
 
-    /// Returns those of `s3:CreateBucket` and `s3:PutObject` that the requester's own rights allow
-    /// for some bucket.
+    /// Checks `s3:CreateBucket` and `s3:PutObject`, and returns the actions that the requester may
+    /// perform on at least one bucket. Bucket policies and ACLs are not considered.
     pub fn actions_allowed_somewhere(&self) -> Vec<&'static str> {
-        let is_allowed = |action: &str, names_object: bool| {
-            let named = self
+        let is_allowed = |action: &str, is_object_action: bool| {
+            let resource_patterns = self
                 .own_resources
                 .iter()
                 .flat_map(|name| [name.clone(), format!("{name}*"), format!("{name}*/*")]);
-            let resources = named.chain(["*", "*/*"].map(str::to_owned));
+            let resources = resource_patterns.chain(["*", "*/*"].map(str::to_owned));
             resources
-                .filter(|name| name.contains('/') == names_object)
+                .filter(|name| name.contains('/') == is_object_action)
                 .any(|name| {
                     let requester = self.requester.unaudited();
                     requester
@@ -132,8 +133,8 @@ impl<'a> Probe<'a> {
             .collect()
     }
 
-    /// Returns the actions that are allowed on the bucket, and on the object `key` or, without one,
-    /// on all objects below `prefix`.
+    /// Returns the actions that are allowed on the bucket and on the object `key`. If `key` is
+    /// `None`, object actions are checked for all objects below `prefix`.
     pub fn allowed_actions(
         &self,
         bucket: &Bucket,
@@ -161,24 +162,24 @@ impl<'a> Probe<'a> {
                 .for_actions(&[action], Some(&key))
                 .with_object(Some(Attributes::default()))
         } else {
-            let listing_keys = [
+            let listing_condition_keys = [
                 ("s3:prefix", prefix),
                 ("s3:delimiter", "/"),
                 ("s3:max-keys", "200"),
             ];
             request
                 .for_actions(&[action], None)
-                .with_condition_keys(owned(&listing_keys))
+                .with_condition_keys(to_owned_pairs(&listing_condition_keys))
         };
         request.is_allowed(self.config)
     }
 
-    fn browsing_rights(&self, bucket: &Bucket, prefix: &str) -> [bool; 3] {
+    fn browsing_permissions(&self, bucket: &Bucket, prefix: &str) -> [bool; 3] {
         BROWSING_ACTIONS.map(|action| self.allows(bucket, action, prefix, None))
     }
 
-    /// Returns the outermost prefixes below `parent` in which the requester may list, read or write
-    /// although it may not in `parent`, such as its home directory.
+    /// Returns the outermost prefixes below `parent` in which the requester has a list, read or
+    /// write permission that it lacks in `parent`. A user's home directory is an example.
     pub fn granted_prefixes(&self, bucket: &Bucket, parent: &str) -> Vec<String> {
         let settings = self.config.settings.get(&bucket.id);
         let policies =
@@ -187,7 +188,7 @@ impl<'a> Probe<'a> {
             .as_ref()
             .and_then(|policies| policies.policy.as_ref());
         let bucket_resources = bucket_policy
-            .map(|policy| self.resources_of(policy))
+            .map(|policy| self.policy_resources(policy))
             .unwrap_or_default();
         let candidates: BTreeSet<&str> = (self.own_resources.iter().chain(&bucket_resources))
             .filter_map(|resource| {
@@ -198,58 +199,58 @@ impl<'a> Probe<'a> {
             })
             .filter(|prefix| prefix.len() > parent.len() && prefix.starts_with(parent))
             .collect();
-        let mut granted: Vec<String> = Vec::new();
+        let mut prefixes: Vec<String> = Vec::new();
         if candidates.is_empty() {
-            return granted;
+            return prefixes;
         }
-        let inherited_rights = self.browsing_rights(bucket, parent);
+        let parent_permissions = self.browsing_permissions(bucket, parent);
         for prefix in candidates.into_iter().take(PREFIXES_MAX) {
-            // A prefix that adds no right may be in the bucket policy for somebody else, and must
-            // not be revealed.
-            let adds_right = || {
-                let mut rights = self
-                    .browsing_rights(bucket, prefix)
+            // Do not reveal a prefix that adds no permission: the bucket policy may name it for
+            // another user.
+            let adds_permission = || {
+                let mut permissions = self
+                    .browsing_permissions(bucket, prefix)
                     .into_iter()
-                    .zip(inherited_rights);
-                rights.any(|(is_allowed, is_inherited)| is_allowed && !is_inherited)
+                    .zip(parent_permissions);
+                permissions.any(|(is_allowed, is_inherited)| is_allowed && !is_inherited)
             };
-            if !granted
+            if !prefixes
                 .last()
-                .is_some_and(|outer| prefix.starts_with(outer))
-                && adds_right()
+                .is_some_and(|outer_prefix| prefix.starts_with(outer_prefix))
+                && adds_permission()
             {
-                granted.push(prefix.to_owned());
+                prefixes.push(prefix.to_owned());
             }
         }
-        granted
+        prefixes
     }
 
     /// Whether the requester may list, read or write anywhere in the bucket. Access that everybody
     /// has does not count, so that the names of public buckets are not revealed.
     pub fn may_use(&self, bucket: &Bucket) -> bool {
-        let access = |probe: &Self| {
+        let probe_access = |probe: &Self| {
             (
-                probe.browsing_rights(bucket, ""),
+                probe.browsing_permissions(bucket, ""),
                 probe.granted_prefixes(bucket, ""),
             )
         };
-        let own_access = access(self);
+        let own_access = probe_access(self);
         if !own_access.0.contains(&true) && own_access.1.is_empty() {
             return false;
         }
-        let anonymous =
+        let anonymous_requester =
             Requester::anonymous().with_request_context(self.requester.request_context());
-        self.may_list_in_own_right(bucket)
+        self.may_list_without_bucket_grants(bucket)
             || own_access
-                != access(&Self::new(
+                != probe_access(&Self::new(
                     self.config,
-                    &anonymous,
+                    &anonymous_requester,
                     super::ANONYMOUS.clone(),
                 ))
     }
 
     /// Whether the requester may list the bucket without the help of its policy or ACL.
-    fn may_list_in_own_right(&self, bucket: &Bucket) -> bool {
+    fn may_list_without_bucket_grants(&self, bucket: &Bucket) -> bool {
         let policies = ApplicablePolicies {
             is_owner: self.identity.owner.as_ref() == Some(&bucket.owner),
             ..identity_policies(&self.identity)
@@ -270,7 +271,7 @@ impl<'a> Probe<'a> {
     }
 }
 
-fn owned(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+fn to_owned_pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
     pairs
         .iter()
         .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))

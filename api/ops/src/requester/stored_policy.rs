@@ -9,7 +9,7 @@ use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Level;
 
-/// Name of the settings document with the bucket's policy.
+/// Name of the bucket settings document that holds the bucket policy.
 pub const POLICY_DOCUMENT: &str = "policy";
 
 /// Minimum cluster feature level for storing principal ids. Older gateways cannot parse a policy

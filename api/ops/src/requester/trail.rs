@@ -20,8 +20,8 @@ pub struct Verdict {
 /// The audit log entry for one resource of a request.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// The first denial, or else the verdict on the operation's main action, which is evaluated
-    /// first.
+    /// The first denial. If nothing was denied, the verdict on the operation's main action, which
+    /// is evaluated first.
     pub verdict: Verdict,
     /// The version that the request named for this resource.
     pub version_id: Option<String>,

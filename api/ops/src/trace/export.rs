@@ -84,10 +84,10 @@ impl Tracer {
             exported_spans: AtomicU64::new(0),
             dropped_spans: AtomicU64::new(0),
         });
-        let weak_state = Arc::downgrade(&shared);
+        let weak_shared = Arc::downgrade(&shared);
         tokio::spawn(async move {
             let mut last_warning_at = None;
-            while let Some(state) = weak_state.upgrade() {
+            while let Some(state) = weak_shared.upgrade() {
                 let _ = timeout(EXPORT_INTERVAL, state.batch_ready.notified()).await;
                 state.export_queued(&collector, &mut last_warning_at).await;
             }

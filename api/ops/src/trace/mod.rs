@@ -126,10 +126,10 @@ pub async fn with_span<F: Future>(name: &'static str, work: F) -> F::Output {
 pub fn record_shard_span(
     name: &'static str,
     started_at: Instant,
-    describe: impl FnOnce() -> (ShardLocation, Option<String>),
+    describe_shard: impl FnOnce() -> (ShardLocation, Option<String>),
 ) {
     let _ = CURRENT.try_with(|trace| {
-        let (shard, error) = describe();
+        let (shard, error) = describe_shard();
         trace.record(ChildSpan {
             name,
             started_at,
@@ -151,7 +151,7 @@ mod tests {
         let trace = Trace::new(None);
         let work = async {
             with_span("first", async {}).await;
-            let describe = || {
+            let describe_shard = || {
                 let index = ShardIndex::all()
                     .next()
                     .expect("a stripe has at least one shard");
@@ -165,7 +165,7 @@ mod tests {
                 )
             };
             let scoped_task = scope(current(), async move {
-                record_shard_span("second", Instant::now(), describe);
+                record_shard_span("second", Instant::now(), describe_shard);
             });
             tokio::spawn(scoped_task).await.unwrap();
         };

@@ -23,9 +23,10 @@ impl TraceParent {
         let mut parts = text.split('-');
         let mut next_hex_field = |digit_count: usize| {
             let part = parts.next().filter(|part| part.len() == digit_count)?;
-            let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+            let is_lowercase_hex_digit =
+                |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
             part.bytes()
-                .all(is_digit)
+                .all(is_lowercase_hex_digit)
                 .then(|| u128::from_str_radix(part, 16).ok())
                 .flatten()
         };
