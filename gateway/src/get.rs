@@ -45,16 +45,17 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Size of each copy made for a client when data is not lent to it directly from the memory pool.
-/// Data is copied if too much of the pool is already lent, or if no more than this many bytes of
-/// the read remain.
+/// Size of each chunk that is copied for a client, instead of being lent to it from the memory
+/// pool. Data is copied if too much of the pool is already lent, or if no more than this many bytes
+/// of the read remain.
 ///
-/// Also the number of bytes that a reader gathers in its first step after its buffered data was
-/// evicted. The step size then doubles with each step.
+/// This is also the number of bytes that a reader gathers in its first step after its buffered data
+/// was evicted. The step size then doubles with each step.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of stripes that are read ahead of the one being sent.
 const PREFETCHES_MAX: usize = 3;
-/// Object bytes in a cache page of an encrypted object. A page holds whole packages.
+/// Plaintext bytes in a cache page of an encrypted object. A page holds a whole number of packages
+/// (separately encrypted chunks).
 const PAGE_PLAINTEXT_BYTES: usize =
     PAGE_BYTES / tenfour_encryption::PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES;
 
@@ -128,12 +129,12 @@ impl Gateway {
                 break lookup_result;
             }
         };
-        let lookup = (object_view(response)?, ticket);
-        let read = (key, version, requested_range);
-        self.open_view(authorizer, &authorization, read, lookup)
+        let view_and_ticket = (object_view(response)?, ticket);
+        let read_request = (key, version, requested_range);
+        self.open_view(authorizer, &authorization, read_request, view_and_ticket)
     }
 
-    /// Opens the version that a lookup has found.
+    /// Opens the version that a metadata lookup returned.
     fn open_view(
         &self,
         authorizer: &dyn Authorize,
@@ -264,7 +265,7 @@ pub struct ObjectReader {
     /// requests can evict it.
     parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
-    /// Set if nodes write the data straight to the client.
+    /// Set for a direct read, in which nodes write the data into the client's memory.
     direct_read: Option<direct::DirectRead>,
 }
 
@@ -309,15 +310,15 @@ impl BodyStream for ObjectReader {
         }
     }
 
-    fn into_pinned(self: Box<Self>, keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
-        Some(Box::new(PinnedObject::new(*self, keeps_key)?))
+    fn into_pinned(self: Box<Self>, keeps_data_key: bool) -> Option<Box<dyn PinnedBody>> {
+        Some(Box::new(PinnedObject::new(*self, keeps_data_key)?))
     }
 }
 
 impl ObjectReader {
     /// Takes back the parked buffer. If the buffer was evicted, its data is gathered again in small
-    /// steps, which grow while the client keeps up. If whole stripes were gathered instead, most of
-    /// a stripe would be wasted on each eviction of a slow client's buffer.
+    /// steps, which grow while the client keeps up. Gathering whole stripes would waste most of a
+    /// stripe each time a slow client's buffer is evicted.
     fn resume(&mut self) {
         if let Some(handle) = self.parked_buffer.take() {
             match handle.take() {
@@ -364,7 +365,7 @@ impl ObjectReader {
             }
             copy
         });
-        self.consume(delivered_bytes.len());
+        self.record_delivered(delivered_bytes.len());
         delivered_bytes
     }
 
@@ -397,23 +398,23 @@ impl ObjectReader {
         if !packages.is_empty() {
             self.buffer.packages.push_front(packages);
         }
-        self.consume(plaintext.len());
+        self.record_delivered(plaintext.len());
         Ok(shared.memory.lend(&plaintext).unwrap_or(plaintext))
     }
 
     /// Records `byte_count` bytes as delivered, and parks the remaining buffered data, which other
     /// requests may evict.
-    fn consume(&mut self, bytes: usize) {
-        self.delivered_offset += bytes as u64;
+    fn record_delivered(&mut self, byte_count: usize) {
+        self.delivered_offset += byte_count as u64;
         self.version_pin.start_renewal(
             &self.gateway,
             &self.object,
             self.delivered_offset < self.end,
         );
-        self.park();
+        self.park_buffer();
     }
 
-    fn park(&mut self) {
+    fn park_buffer(&mut self) {
         if !self.buffer.is_empty() {
             let readahead = self.gateway.shared.memory.readahead_pool();
             self.parked_buffer =
@@ -450,16 +451,17 @@ impl ObjectReader {
     fn take_cached(&mut self, segment: &Segment) -> bool {
         let step = self.next_step(segment, self.bytes_in_pages(segment, 1));
         let cache = &self.gateway.shared.cache;
-        let Some(bytes) = cache.get_page(self.pages(segment), step.stored_range.clone()) else {
+        let Some(bytes) = cache.get_page(self.cache_pages_for(segment), step.stored_range.clone())
+        else {
             return false;
         };
-        self.pass(&step);
+        self.advance_past(&step);
         self.buffer.add(&step, vec![bytes]);
         true
     }
 
-    /// Moves `position` past a step, and lets the next one grow.
-    fn pass(&mut self, step: &ReadStep) {
+    /// Moves `position` past a step, and doubles the size limit of the next step.
+    fn advance_past(&mut self, step: &ReadStep) {
         self.position += step.plaintext_bytes as u64;
         self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
     }
@@ -473,7 +475,7 @@ impl ObjectReader {
         page_count * page_bytes - (self.position - segment.object_offset) as usize % page_bytes
     }
 
-    fn pages(&self, segment: &Segment) -> Pages {
+    fn cache_pages_for(&self, segment: &Segment) -> Pages {
         let Extent {
             stripe,
             offset,
@@ -532,7 +534,7 @@ impl ObjectReader {
                 self.start_fetch(&segment, true).await?;
             }
         }
-        // There is no prefetch if the data came from the cache.
+        // `prefetches` is empty if the data came from the cache.
         if let Some(prefetch) = self.buffer.prefetches.front_mut() {
             let shared = &self.gateway.shared;
             let gather_future = shared.counters.gather.measure(prefetch.gather.finish());
@@ -540,8 +542,8 @@ impl ObjectReader {
             let prefetch = self.buffer.prefetches.pop_front();
             let chunks = match gather_result {
                 Ok(chunks) => chunks,
-                // The fetch may have been planned before the data moved, and a renewed ticket no
-                // longer protects the old location.
+                // The data may have moved since the fetch was planned, and a renewed ticket does
+                // not protect the old location. Look up the segments again and retry.
                 Err(_) if self.version_pin.take_retry(self.delivered_offset) => {
                     (self.position, self.buffer) = (self.delivered_offset, ReadBuffer::default());
                     self.segments.clear();
@@ -585,9 +587,9 @@ impl ObjectReader {
         Ok(())
     }
 
-    /// Starts gathering the data from `position` to the next cached page. Unless `wait` is set,
+    /// Starts gathering the data from `position` to the next cached page. Unless `may_wait` is set,
     /// returns false if the data is cached or the gather cannot start now.
-    async fn start_fetch(&mut self, segment: &Segment, wait: bool) -> Result<bool, ReadError> {
+    async fn start_fetch(&mut self, segment: &Segment, may_wait: bool) -> Result<bool, ReadError> {
         let Gateway {
             shared,
             single_flight,
@@ -595,13 +597,13 @@ impl ObjectReader {
         } = &self.gateway;
         let (mut step, pages) = (
             self.next_step(segment, self.max_step_bytes),
-            self.pages(segment),
+            self.cache_pages_for(segment),
         );
         match shared
             .cache
             .first_cached_page(pages, step.stored_range.clone())
         {
-            Some(0) if !wait => return Ok(false),
+            Some(0) if !may_wait => return Ok(false),
             None | Some(0) => {}
             Some(page_count) => {
                 step = self.next_step(segment, self.bytes_in_pages(segment, page_count));
@@ -609,12 +611,12 @@ impl ObjectReader {
         }
         let range = step.stored_range.clone();
         let Some(gather) = single_flight
-            .read(shared, self.flow, &segment.row, range, wait)
+            .read(shared, self.flow, &segment.row, range, may_wait)
             .await?
         else {
             return Ok(false);
         };
-        self.pass(&step);
+        self.advance_past(&step);
         self.buffer.prefetches.push_back(Prefetch {
             gather,
             step,
@@ -628,7 +630,7 @@ impl ObjectReader {
     async fn current_segment(&mut self) -> Result<Segment, ReadError> {
         self.are_segments_stale |= self.version_pin.take_renewed();
         if self.are_segments_stale {
-            // The data has rarely moved, so the known segments are kept if the query fails. Shards
+            // Data rarely moves, so keep the known segments if the query fails. Shards
             // are verified against their digests, so an outdated segment cannot yield wrong data.
             match self.query_segments().await {
                 Ok(Some(segments)) => self.segments = segments,

@@ -1,5 +1,6 @@
-//! Connects the data path to imports ([`tenfour_remote::import`]). A bucket without an import pays
-//! one lookup in its settings on a miss, a listing or a conditional change, and nothing on a hit.
+//! Connects the data path to imports ([`tenfour_remote::import`]). For a bucket without an import,
+//! the only cost is one settings lookup per listing, conditional change or read of a missing key.
+//! Reads of existing keys cost nothing extra.
 
 use crate::gateway::Gateway;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ impl Gateway {
         })
     }
 
-    /// Returns the import of a request's bucket. Call it after a miss: the lookup has brought the
-    /// cached configuration up to date.
+    /// Returns the import of a request's bucket. Call it only after a lookup found no such key,
+    /// because that lookup brings the cached configuration up to date.
     pub(crate) fn import_for(
         &self,
         authorizer: &dyn Authorize,

@@ -2,7 +2,7 @@
 //!
 //! **No request waits for memory while holding some**, except the request at the head of the queue,
 //! which holds the allocation lock. Every holder therefore finishes and releases its memory, and
-//! users are served in turns ([`turns`]). A request that would merely be faster with more memory
+//! users are served round-robin ([`turns`]). A request that would merely be faster with more memory
 //! takes only memory that is free ([`Memory::try_take`]).
 //!
 //! A reader's buffered data is evicted if its client pauses and other requests need the memory
@@ -99,7 +99,7 @@ impl Memory {
         }
     }
 
-    /// Like `take_for`, for work that belongs to no single user.
+    /// Like `take_for`, but for work that is not done on behalf of a single user.
     pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, MemoryExhausted> {
         self.take_for(Flow::default(), lengths).await
     }
@@ -195,9 +195,9 @@ impl Memory {
         self.pool.free_bytes() > half_capacity
     }
 
-    /// Returns whether half of the pool stays free if `bytes` are taken. A reader may keep such
-    /// memory while it waits for more, since all of it together cannot block the request at the
-    /// head of the queue.
+    /// Returns whether half of the pool stays free if `bytes` are taken. A reader may hold memory
+    /// taken under this condition while it waits for more. Such memory totals less than half of the
+    /// pool, so it cannot block the request at the head of the queue.
     pub(crate) fn has_headroom_for(&self, bytes: usize) -> bool {
         self.pool.free_bytes().saturating_sub(bytes) > self.pool.capacity_bytes() / 2
     }

@@ -1,5 +1,6 @@
 //! Packs small objects of one metadata group that arrive together into a shared stripe, so that
-//! they need only one write and one flush per shard in total. A stripe with little data is shortened.
+//! they need only one write and one flush per shard in total. A stripe with little data is
+//! shortened, that is, stored with fewer than ten data shards.
 //!
 //! The stripes of all metadata groups are written as one batch, so that nodes and metadata replicas
 //! can also share one flush among those stripes. [`batch_timer`] decides when a batch is written:
@@ -70,8 +71,7 @@ pub(crate) struct SmallObject {
 
 /// The location of an object that is durable but not yet committed.
 pub(crate) struct PackedObject {
-    /// Handle, shared by the stripe's objects, that records whether the stripe was committed or
-    /// abandoned.
+    /// Records whether the stripe was committed or abandoned. All objects in the stripe share it.
     pub(crate) ticket: StripeTicket,
     pub(crate) row: StripeRow,
     pub(crate) extent: Extent,
@@ -361,8 +361,8 @@ impl Drop for Batch {
     }
 }
 
-/// Splits the objects into runs that each fit in a stripe of this shape. Only the narrow stripes of
-/// very small clusters need more than one.
+/// Splits the objects into consecutive runs that each fit in a stripe of this shape. More than one
+/// run is needed only in very small clusters, whose stripes are narrow.
 fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObject>> {
     let (mut runs, mut run_bytes) = (Vec::<Vec<PendingObject>>::new(), 0);
     for object in objects {

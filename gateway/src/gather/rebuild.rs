@@ -34,12 +34,14 @@ impl Gather {
         };
         let shape = self.row.shape();
         if is_planted(Bug::LostShardIsZero) && shape != Shape::FULL {
-            let zeros = |index| RebuiltBlocks {
+            let zeroed_blocks = |index| RebuiltBlocks {
                 index,
                 range: range.clone(),
                 bytes: vec![0; range.len()].into(),
             };
-            return Ok(Some(missing_shards.into_iter().map(zeros).collect()));
+            return Ok(Some(
+                missing_shards.into_iter().map(zeroed_blocks).collect(),
+            ));
         }
         let mut input_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
         for blocks in self
@@ -92,10 +94,10 @@ impl Gather {
         self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
-    /// After a failed reconstruction, excludes the next of the parity shards that it used, so that
-    /// another shard is fetched instead. If fewer than ten shards would remain, the previously
-    /// excluded shards are allowed again, since the newly excluded shard may be the only corrupt
-    /// one.
+    /// After a failed reconstruction, excludes one of the parity shards that it used (the next in
+    /// index order), so that another shard is fetched instead. If fewer than ten shards would
+    /// remain, the previously excluded shards are allowed again, since the newly excluded shard may
+    /// be the only corrupt one.
     fn exclude_next_parity(
         &mut self,
         range: &Range<usize>,

@@ -1,5 +1,6 @@
-//! Decrypts gathered data into per-client buffers, a few packages at a time as the client consumes
-//! the plaintext. A package is a separately encrypted and authenticated chunk.
+//! Decrypts ciphertext fetched from the storage nodes into per-client buffers, a few packages at a
+//! time as the client consumes the plaintext. A package is a separately encrypted and authenticated
+//! chunk.
 //!
 //! Invariant: only bytes from successfully authenticated packages are returned.
 
@@ -234,23 +235,23 @@ mod tests {
         #[test]
         fn any_range_decrypts_correctly_with_any_step_size(
             size in prop_oneof![1..100_usize, 1..5 * PACKAGE_PLAINTEXT_BYTES, (1..5_usize).prop_map(|count| count * PACKAGE_PLAINTEXT_BYTES)],
-            ends in any::<[prop::sample::Index; 2]>(),
-            steps in (1..4 * PACKAGE_PLAINTEXT_BYTES, 1..2 * PACKAGE_BYTES, 1..5_usize),
+            range_bounds in any::<[prop::sample::Index; 2]>(),
+            step_sizes in (1..4 * PACKAGE_PLAINTEXT_BYTES, 1..2 * PACKAGE_BYTES, 1..5_usize),
             corruption_index: Option<prop::sample::Index>,
         ) {
             let (key, plaintext): (_, Vec<u8>) = (DataKey::random(), (0..size).map(|offset| (offset / 7) as u8).collect());
             let extent = Extent { stripe: STRIPE, offset: 5, bytes: size as u32 };
             let mut ciphertext = key.sealer(STRIPE, 5).seal_all(&plaintext);
-            let [a, b] = ends.map(|end| end.index(size));
+            let [a, b] = range_bounds.map(|end| end.index(size));
             let range = a.min(b)..a.max(b) + 1;
             let Some(corruption_index) = corruption_index else {
-                prop_assert!(read(&key, &ciphertext, &extent, range.clone(), steps).unwrap() == plaintext[range]);
+                prop_assert!(read(&key, &ciphertext, &extent, range.clone(), step_sizes).unwrap() == plaintext[range]);
                 return Ok(());
             };
             let corrupt_offset = corruption_index.index(ciphertext.len());
             ciphertext[corrupt_offset] ^= 1;
             let is_range_corrupt = covering_packages(range.clone(), size).stored_range.contains(&corrupt_offset);
-            match read(&key, &ciphertext, &extent, range.clone(), steps) {
+            match read(&key, &ciphertext, &extent, range.clone(), step_sizes) {
                 Ok(output) => prop_assert!(!is_range_corrupt && output == plaintext[range]),
                 Err(error) => prop_assert!(is_range_corrupt, "{error}"),
             }

@@ -5,11 +5,12 @@
 //! replaced or deleted since the ticket was taken. A client may read for hours, so one ticket could
 //! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
 //! new one, which is safe as long as the version is still current. Once the version is replaced,
-//! the last ticket is kept: for a limited time by a GET, and until it is closed by a handle.
+//! the last ticket is kept: a GET keeps it for a limited time, and an object handle keeps it until
+//! the handle is closed.
 //!
-//! A new ticket protects only the data's current location, and repacking and restriping move the
-//! data of a current version. Each renewal therefore starts a new *generation*, in which readers
-//! look their segments up again.
+//! A new ticket protects only the data's current location, but repacking and restriping can move
+//! the data of a current version. Each renewal therefore starts a new *generation*, and readers
+//! must look up their segments again in each generation.
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
@@ -35,18 +36,18 @@ pub(super) struct VersionPin {
 /// Holds and renews a ticket until dropped.
 pub(super) struct Renewal {
     task: JoinHandle<()>,
-    location: Arc<Mutex<Location>>,
+    location: Arc<Mutex<PinnedLocation>>,
 }
 
-/// Where the current ticket protects the version's data.
+/// The location of the version's data that the current ticket protects.
 #[derive(Default)]
-struct Location {
+struct PinnedLocation {
     generation: u64,
     /// For a handle, the segments that were looked up in this generation, by object offset.
     segments: Option<BTreeMap<u64, Segment>>,
 }
 
-impl Location {
+impl PinnedLocation {
     fn add_segments<'a>(&mut self, new_segments: impl IntoIterator<Item = &'a Segment>) {
         if let Some(segments) = &mut self.segments {
             for segment in new_segments {
@@ -79,7 +80,8 @@ impl VersionPin {
         }
     }
 
-    /// Creates the pin for a reader of a part of this reader's range, after renewal has started.
+    /// Creates a pin for another reader that reads part of the same range. Renewal must have
+    /// started.
     pub(super) fn share(&self) -> Self {
         Self {
             ticket: None,
@@ -101,11 +103,17 @@ impl VersionPin {
         if let Some(ticket) = self.ticket.take()
             && has_more_data
         {
-            self.renewal = Some(Renewal::start(gateway, object, ticket, Location::default()));
+            self.renewal = Some(Renewal::start(
+                gateway,
+                object,
+                ticket,
+                PinnedLocation::default(),
+            ));
         }
     }
 
-    /// Hands the initial ticket to a handle. Returns `None` if data has already been delivered.
+    /// Starts renewing the initial ticket on behalf of an object handle. Returns `None` if data has
+    /// already been delivered.
     pub(super) fn renew_for_handle(
         &mut self,
         gateway: &Gateway,
@@ -113,7 +121,7 @@ impl VersionPin {
         segments: &VecDeque<Segment>,
     ) -> Option<Arc<Renewal>> {
         let ticket = self.ticket.take()?;
-        let mut location = Location {
+        let mut location = PinnedLocation {
             generation: 0,
             segments: Some(BTreeMap::new()),
         };
@@ -132,14 +140,15 @@ impl VersionPin {
         std::mem::replace(&mut self.seen_generation, generation) != generation
     }
 
-    /// Whether a failed fetch at `offset` is worth repeating after a new lookup. That is so once
-    /// for each offset, if the ticket was renewed during the read.
+    /// Whether to retry a failed fetch at `offset` after a new lookup. Returns true at most once in
+    /// a row per offset, and only if the ticket was renewed during the read.
     pub(super) fn take_retry(&mut self, offset: u64) -> bool {
         self.generation() != self.initial_generation
             && self.last_retry_offset.replace(offset) != Some(offset)
     }
 
-    /// Returns the range whose segments to look up. A handle looks further ahead, for later reads.
+    /// Returns the byte range for a segment lookup. For a handle, the range extends to the end of
+    /// the object, so that later reads can reuse the segments.
     pub(super) fn lookup_range(&self, (start, end): (u64, u64)) -> (u64, u64) {
         let is_handle = |renewal: &Arc<Renewal>| renewal.location.lock().segments.is_some();
         if self.renewal.as_ref().is_some_and(is_handle) {
@@ -149,19 +158,22 @@ impl VersionPin {
         }
     }
 
-    /// Returns the segments of `range` that a handle knows, if they include the first byte.
+    /// Returns a handle's cached segments for the range `start..end`, or `None` if the segment at
+    /// `start` is not cached.
     pub(super) fn cached_segments(&self, (start, end): (u64, u64)) -> Option<VecDeque<Segment>> {
         let location = self.renewal.as_ref()?.location.lock();
         let segments = location.segments.as_ref()?;
-        let (first_offset, first) = segments.range(..=start).next_back()?;
-        (start < end && start < first_offset + u64::from(first.extent.bytes)).then(|| {
-            let in_range = segments.range(*first_offset..end);
-            in_range.map(|(_, segment)| segment.clone()).collect()
+        let (first_offset, first_segment) = segments.range(..=start).next_back()?;
+        (start < end && start < first_offset + u64::from(first_segment.extent.bytes)).then(|| {
+            let segments_in_range = segments.range(*first_offset..end);
+            segments_in_range
+                .map(|(_, segment)| segment.clone())
+                .collect()
         })
     }
 
-    /// Keeps a handle's segments, unless the ticket was renewed since their lookup started in
-    /// `generation`.
+    /// Caches segments for a handle, unless the ticket was renewed during their lookup.
+    /// `generation` is the generation in which the lookup started.
     pub(super) fn cache_segments<'a>(
         &self,
         generation: u64,
@@ -181,7 +193,7 @@ impl Renewal {
         gateway: &Gateway,
         object: &ObjectVersion,
         ticket: ReadTicket,
-        location: Location,
+        location: PinnedLocation,
     ) -> Arc<Self> {
         let location = Arc::new(Mutex::new(location));
         let renewal =
@@ -203,7 +215,7 @@ async fn renew_while_current(
     gateway: Gateway,
     object: ObjectVersion,
     mut ticket: ReadTicket,
-    location: Arc<Mutex<Location>>,
+    location: Arc<Mutex<PinnedLocation>>,
 ) {
     let is_handle = location.lock().segments.is_some();
     let range = is_handle.then_some((0, u64::MAX));

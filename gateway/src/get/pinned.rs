@@ -1,4 +1,4 @@
-//! The data of an open object: creates readers for any range of one pinned version.
+//! Creates readers for any range of the pinned object version that an open handle refers to.
 
 use super::ObjectReader;
 use super::buffer::ReadBuffer;
@@ -24,14 +24,14 @@ pub(super) struct PinnedObject {
 
 impl PinnedObject {
     /// Returns `None` if the reader has already delivered data.
-    pub(super) fn new(mut reader: ObjectReader, keeps_key: bool) -> Option<Self> {
+    pub(super) fn new(mut reader: ObjectReader, keeps_data_key: bool) -> Option<Self> {
         let pin = &mut reader.version_pin;
         let renewal = pin.renew_for_handle(&reader.gateway, &reader.object, &reader.segments)?;
         Some(Self {
             gateway: reader.gateway,
             object: reader.object,
             key_state: match reader.key_state {
-                KeyState::Unlocked(_) if !keeps_key => KeyState::Locked,
+                KeyState::Unlocked(_) if !keeps_data_key => KeyState::Locked,
                 key_state => key_state,
             },
             flow: reader.flow,

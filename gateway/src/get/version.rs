@@ -33,8 +33,8 @@ impl ObjectVersion {
         }
     }
 
-    /// Builds a query for the version's manifest, to check that it still exists, and for the first
-    /// segments of `range`.
+    /// Builds a query for the version's manifest and the first segments of `range`. The response
+    /// shows whether the version still exists.
     pub(super) fn manifest_query(&self, range: Option<(u64, u64)>) -> IndexQuery {
         let (bucket, key) = (self.bucket, self.key.clone());
         match self.version_id {

@@ -37,7 +37,7 @@ use tenfour_types::{DiskId, MetaGroupId, Shape, StripeId, Wire};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
-/// Error of a backup attempt. Existing backups are unaffected.
+/// Why a backup attempt failed. Existing backups are unaffected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BackupError {
     /// The metadata service cannot be read.
@@ -199,9 +199,9 @@ impl Gateway {
         .await
     }
 
-    /// Stores a backup whose number has just been allocated. Data that is overwritten after the
-    /// backup starts stays readable. If this gateway crashes, that data is kept until a later
-    /// backup completes.
+    /// Stores a backup whose number has just been allocated. Object data that is overwritten after
+    /// the backup starts is retained (see `hold.rs`). If this gateway crashes, that data is kept
+    /// until a later backup completes.
     async fn store_backup(
         &self,
         pending_backup: PendingBackup,
@@ -342,11 +342,11 @@ impl BackupWriter<'_> {
         let (mut buffer, chunk_bytes) = (Vec::new(), chunk_bytes_max(self.shape));
         loop {
             let chunk = export.next_chunk().await?;
-            let is_end = chunk.is_none();
+            let is_snapshot_exhausted = chunk.is_none();
             let chunk = chunk.unwrap_or_default();
             snapshot.bytes += chunk.len() as u64;
             buffer.extend_from_slice(&chunk);
-            while buffer.len() >= chunk_bytes || (is_end && !buffer.is_empty()) {
+            while buffer.len() >= chunk_bytes || (is_snapshot_exhausted && !buffer.is_empty()) {
                 let rest = buffer.split_off(buffer.len().min(chunk_bytes));
                 let content = std::mem::replace(&mut buffer, rest);
                 let min_write_duration = self.max_bytes_per_second.map(|rate_limit| {
@@ -360,7 +360,7 @@ impl BackupWriter<'_> {
                 self.next_chunk += 1;
                 snapshot.chunk_count += 1;
             }
-            if is_end {
+            if is_snapshot_exhausted {
                 return Ok(snapshot);
             }
         }

@@ -33,9 +33,9 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(500);
 /// Selects the objects to encrypt.
 #[derive(Clone, Debug, Default)]
 pub struct EncryptionScope {
-    /// Only keys with this prefix.
+    /// Encrypt only keys with this prefix.
     pub prefix: String,
-    /// Only keys after this one.
+    /// Encrypt only keys that sort after this one.
     pub start_after: Option<String>,
     /// Rate limit. `None` or 0 means unlimited.
     pub max_bytes_per_second: Option<u64>,
@@ -128,7 +128,8 @@ impl Gateway {
         }
     }
 
-    /// Returns false if the version was skipped.
+    /// Encrypts one version, retrying after transient errors. Returns false if the version was
+    /// skipped.
     async fn encrypt_with_retries(
         &self,
         access_request: &AccessRequest,

@@ -17,7 +17,7 @@ use crate::jobs::assignment::unexpected_response;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use removal::BucketWithRules;
-use round::Round;
+use round::DailyScan;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, LifecycleScanProgress};
@@ -129,8 +129,8 @@ impl LifecycleScanner {
         }
     }
 
-    /// Runs or resumes the group's daily scan if the scan is due. The group must be assigned to
-    /// this gateway, unless the assigned gateway's scan has stalled.
+    /// Runs or resumes the group's daily scan if the scan is due. Does nothing if the group is
+    /// assigned to another gateway, unless that gateway's scan has stalled.
     async fn scan_if_due(
         &self,
         group: MetaGroupId,
@@ -171,7 +171,7 @@ impl LifecycleScanner {
         } else {
             saved_progress
         };
-        Round::new(self, group, is_assigned, now_ms, progress)
+        DailyScan::new(self, group, is_assigned, now_ms, progress)
             .run()
             .await
     }
@@ -187,7 +187,8 @@ impl LifecycleScanner {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT_NAME);
         buckets.range(min_id..).find_map(|(bucket_id, ())| {
-            // Rules would misjudge a history that is still arriving.
+            // Skip a bucket that is being imported: its version history is incomplete, so rules
+            // could expire the wrong versions.
             let settings = config
                 .settings
                 .get(bucket_id)

@@ -96,10 +96,10 @@ impl Gateway {
     pub fn start_repacking(&self, backup_interval: Duration) -> Repacker {
         let (gateway, day_length) = (self.clone(), self.shared.lifecycle_day);
         Repacker(tokio::spawn(async move {
-            let mut pause = day_length / START_DELAY_DAY_DIVISOR;
+            let mut delay = day_length / START_DELAY_DAY_DIVISOR;
             loop {
-                sleep(pause).await;
-                pause = day_length;
+                sleep(delay).await;
+                delay = day_length;
                 for group in gateway.metadata().index_groups() {
                     if let Err(error) = gateway
                         .repack_if_assigned(group, !backup_interval.is_zero())
@@ -116,8 +116,9 @@ impl Gateway {
         }))
     }
 
-    /// Whether this gateway may move the group's objects to other stripes. It may not if there are
-    /// only manual backups, because those must keep referencing the data of unchanged objects.
+    /// Whether this gateway may move the group's objects to other stripes. The group must be
+    /// assigned to this gateway. Moving is also not allowed if only manual backups exist, because
+    /// an old backup must still find the data of unchanged objects.
     pub(super) async fn may_rewrite(
         &self,
         group: MetaGroupId,
@@ -142,8 +143,8 @@ impl Gateway {
         Ok(())
     }
 
-    /// Repacks a metadata group's eligible small objects, except those that are too few to fill a
-    /// stripe. Returns the number of objects moved.
+    /// Repacks a metadata group's eligible small objects. Leftover objects that do not fill a
+    /// stripe stay in place. Returns the number of objects moved.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
         let (mut marker, mut moved_count) = (None, 0);
@@ -189,8 +190,8 @@ impl Gateway {
         }
     }
 
-    /// Whether the nodes report so little free space that it should be left to client writes: at
-    /// most the capacity divided by `free_divisor`.
+    /// Whether at most `1 / free_divisor` of the capacity is free. The remaining space is then left
+    /// for client writes.
     pub(super) async fn is_nearly_full(&self, free_divisor: u64) -> Result<bool, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Status).await? {
             ClusterResponse::Status(status) => Ok(is_nearly_full(&status, free_divisor)),

@@ -1,11 +1,12 @@
-//! Restripes objects whose stripes are wider than the cluster's shape, and so do not survive the node
-//! losses that it is set to survive: after an upgrade, after it has shrunk, or after the setting was
-//! raised.
+//! Restripes objects whose stripes are wider than the cluster's current stripe shape. Such stripes
+//! do not tolerate the configured number of node failures. They occur after an upgrade, after the
+//! cluster has shrunk, or after the configured tolerance was raised.
 //!
-//! The gateway assigned to a metadata group walks its versions. It copies each object, or each part,
-//! into new stripes, and one command then points the version at the copy. Clients see no change. An
-//! interrupted copy leaves only garbage, and it is safe for two gateways to restripe the same group.
-//! Objects under a client's key (SSE-C) stay as they are, since ciphertext is bound to its stripe.
+//! The gateway assigned to a metadata group scans the group's object versions. It copies each
+//! object, or each part, into new stripes, and one command then points the version at the copy.
+//! Clients see no change. An interrupted copy leaves only garbage, and it is safe for two gateways
+//! to restripe the same group. SSE-C objects are not restriped: ciphertext is bound to its stripe,
+//! and the gateway lacks the key to re-encrypt it.
 
 use super::assignment::unexpected_response;
 use super::repack::InternalAccess;
@@ -38,17 +39,18 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// After a pass that found work, the next one starts after a day divided by this; otherwise after a
-/// day. It picks up failures, and uploads that were in progress.
+/// After a pass that found work, the next pass starts after this fraction (1/N) of a day; otherwise
+/// after a full day. The next pass retries failures, and covers uploads that were in progress.
 const RETRY_DAY_DIVISOR: u32 = 24;
 /// Stripe rows counted per command.
-const COUNT_ROWS: u32 = 512;
+const ROWS_PER_COUNT_COMMAND: u32 = 512;
 /// Versions listed per query.
-const PAGE_VERSIONS: u32 = 128;
+const VERSIONS_PER_PAGE: u32 = 128;
 /// Small objects are copied concurrently, so that they share stripes.
-const CONCURRENT_SMALL_MAX: usize = 16;
-/// Restriping pauses unless more than the capacity divided by this is free, since the old stripes
-/// stay until the next metadata backup. Below that, `status` warns of low space.
+const CONCURRENT_SMALL_COPIES_MAX: usize = 16;
+/// Restriping requires more than this fraction (1/N) of the capacity to be free, because the old
+/// stripes are retained until the next metadata backup. `status` warns of low space at the same
+/// threshold.
 const MIN_FREE_DIVISOR: u64 = 5;
 
 /// Restripes objects until dropped.
@@ -67,17 +69,17 @@ pub struct RestripeProgress {
     pub restriped: u64,
     /// Versions that could not be copied.
     pub failed: u64,
-    /// Versions that are too wide, but encrypted with a client's key.
+    /// Versions whose stripes are too wide, but that were skipped because they use SSE-C.
     pub customer_keyed: u64,
     /// False if the pass stopped early, because the cluster changed or is short of space.
     pub is_complete: bool,
 }
 
 /// What happened to one version.
-enum Outcome {
+enum VersionOutcome {
     Unchanged,
     Restriped,
-    CustomerKeyed,
+    SkippedSseC,
 }
 
 /// A version that may need restriping.
@@ -96,8 +98,9 @@ impl Candidate<'_> {
     }
 }
 
-/// A part, or all of an object that has none. It was written by one request, in one shape.
-struct Unit {
+/// One part of a multipart object, or a whole single-part object. A unit was written by one
+/// request, so all its stripes have the same shape.
+struct RestripeUnit {
     part: Option<u32>,
     offset: u64,
     size: u64,
@@ -110,18 +113,18 @@ impl Gateway {
     pub fn start_restriping(&self, backup_interval: Duration) -> Restriper {
         let gateway = self.clone();
         Restriper(tokio::spawn(async move {
-            let mut next_passes = BTreeMap::new();
+            let mut next_pass_times = BTreeMap::new();
             loop {
                 sleep(POLL_INTERVAL.scaled()).await;
                 let shape = gateway.metadata().map().shape();
-                next_passes.retain(|(_, pass_shape), _| *pass_shape == shape);
+                next_pass_times.retain(|(_, pass_shape), _| *pass_shape == shape);
                 if shape == Shape::FULL {
                     continue;
                 }
                 for group in gateway.metadata().index_groups() {
-                    let next_pass = next_passes.entry((group, shape)).or_default();
+                    let next_pass_at = next_pass_times.entry((group, shape)).or_default();
                     let result = gateway
-                        .restripe_if_due(group, shape, next_pass, !backup_interval.is_zero())
+                        .restripe_if_due(group, shape, next_pass_at, !backup_interval.is_zero())
                         .await;
                     if let Err(error) = result {
                         tracing::warn!(%group, %error, "failed to restripe objects; will retry");
@@ -131,20 +134,20 @@ impl Gateway {
         }))
     }
 
-    /// Has the group count its stripes, and restripes it if some are too wide. `next_pass` is `None`
-    /// until counting has been started.
+    /// Asks the group to count its stripes by shape, and restripes the group if some stripes are
+    /// too wide. `next_pass_at` is `None` until counting has been started.
     async fn restripe_if_due(
         &self,
         group: MetaGroupId,
         shape: Shape,
-        next_pass: &mut Option<Instant>,
+        next_pass_at: &mut Option<Instant>,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
         let counts = match self.shape_counts(group).await? {
-            Some(counts) if next_pass.is_some() => counts,
+            Some(counts) if next_pass_at.is_some() => counts,
             _ => self.count_shapes(group).await?,
         };
-        let is_due = *next_pass.get_or_insert_with(Instant::now) <= Instant::now();
+        let is_due = *next_pass_at.get_or_insert_with(Instant::now) <= Instant::now();
         if !is_due
             || counts.wider_than(shape) == 0
             || !self.may_rewrite(group, has_automatic_backups).await?
@@ -160,12 +163,12 @@ impl Gateway {
                 ..
             } = progress;
             tracing::info!(%group, %shape, restriped, failed, sse_c = customer_keyed, "finished a restriping pass over a metadata group");
-            let divisor = if restriped + failed > 0 {
+            let day_divisor = if restriped + failed > 0 {
                 RETRY_DAY_DIVISOR
             } else {
                 1
             };
-            *next_pass = Some(Instant::now() + self.shared.lifecycle_day / divisor);
+            *next_pass_at = Some(Instant::now() + self.shared.lifecycle_day / day_divisor);
         }
         Ok(())
     }
@@ -182,29 +185,33 @@ impl Gateway {
         }
     }
 
-    /// Has the group count all its stripes. A query counts the last few itself, so one more command
-    /// follows the first response.
+    /// Sends `CountShapes` commands until the group has counted all its stripes. The query can
+    /// return totals a few rows early, by counting those rows itself, so one more command is sent
+    /// after the query first succeeds.
     async fn count_shapes(&self, group: MetaGroupId) -> Result<ShapeCounts, MetadataError> {
         loop {
-            let (started, counts) = (Instant::now(), self.shape_counts(group).await?);
+            let (started_at, counts) = (Instant::now(), self.shape_counts(group).await?);
             let envelope = Envelope {
                 id: CommandId {
                     lease: LeaseId(0),
                     sequence: 0,
                 },
                 config: ConfigVersion(u64::MAX),
-                command: IndexCommand::CountShapes { limit: COUNT_ROWS },
+                command: IndexCommand::CountShapes {
+                    limit: ROWS_PER_COUNT_COMMAND,
+                },
             };
             let reply = self.metadata().commit(group, envelope).await?;
             reply.map_err(|rejection| MetadataError::Rejected(rejection.to_string()))?;
             match counts {
                 Some(counts) => return Ok(counts),
-                None => sleep(started.elapsed()).await,
+                None => sleep(started_at.elapsed()).await,
             }
         }
     }
 
-    /// Copies a metadata group's objects that are wider than the cluster's shape into new stripes.
+    /// Copies a metadata group's objects into new stripes if their stripes are wider than the
+    /// cluster's shape.
     pub async fn restripe(&self, group: MetaGroupId) -> Result<RestripeProgress, MetadataError> {
         let (shape, mut progress) = (self.metadata().map().shape(), RestripeProgress::default());
         let config = self.metadata().refresh_config().await?;
@@ -220,7 +227,7 @@ impl Gateway {
                     prefix: String::new(),
                     delimiter: None,
                     after: after.take(),
-                    limit: PAGE_VERSIONS,
+                    limit: VERSIONS_PER_PAGE,
                     with_tags: false,
                 };
                 let query = IndexQuery::Versions(request);
@@ -262,12 +269,12 @@ impl Gateway {
     async fn may_restripe_to(&self, shape: Shape) -> Result<bool, MetadataError> {
         let map = self.metadata().map();
         Ok(map.shape() == shape
-            && is_settled(&map)
+            && is_cluster_stable(&map)
             && !self.is_nearly_full(MIN_FREE_DIVISOR).await?)
     }
 
-    /// Restripes versions concurrently, and then pauses as long as that took, to leave half of the
-    /// time to clients.
+    /// Restripes versions concurrently, and then pauses for as long as that took, so that
+    /// restriping runs only half of the time.
     async fn restripe_batch(
         &self,
         bucket: BucketId,
@@ -275,23 +282,24 @@ impl Gateway {
         shape: Shape,
         progress: &mut RestripeProgress,
     ) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let copies = entries.into_iter().map(|entry| async move {
             let result = self.restripe_version(bucket, &entry, shape).await;
             result.inspect_err(
                 |error| tracing::debug!(key = entry.key, %error, "failed to restripe an object"),
             )
         });
-        let mut results = futures::stream::iter(copies).buffer_unordered(CONCURRENT_SMALL_MAX);
+        let mut results =
+            futures::stream::iter(copies).buffer_unordered(CONCURRENT_SMALL_COPIES_MAX);
         while let Some(result) = results.next().await {
             match result {
-                Ok(Outcome::Unchanged) => {}
-                Ok(Outcome::Restriped) => progress.restriped += 1,
-                Ok(Outcome::CustomerKeyed) => progress.customer_keyed += 1,
+                Ok(VersionOutcome::Unchanged) => {}
+                Ok(VersionOutcome::Restriped) => progress.restriped += 1,
+                Ok(VersionOutcome::SkippedSseC) => progress.customer_keyed += 1,
                 Err(_) => progress.failed += 1,
             }
         }
-        sleep(started.elapsed()).await;
+        sleep(started_at.elapsed()).await;
     }
 
     async fn restripe_version(
@@ -299,11 +307,12 @@ impl Gateway {
         bucket: BucketId,
         entry: &VersionEntry,
         shape: Shape,
-    ) -> Result<Outcome, OpError> {
+    ) -> Result<VersionOutcome, OpError> {
         let key =
             ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
-        let (candidate, mut outcome) = (Candidate { bucket, key, entry }, Outcome::Unchanged);
-        for unit in self.units_of(&candidate).await? {
+        let (candidate, mut outcome) =
+            (Candidate { bucket, key, entry }, VersionOutcome::Unchanged);
+        for unit in self.list_units(&candidate).await? {
             let query = IndexQuery::VersionSegments {
                 bucket,
                 key: candidate.key.clone(),
@@ -311,7 +320,7 @@ impl Gateway {
                 id: entry.attributes.id,
                 range: (unit.offset, unit.offset + 1),
             };
-            let IndexResponse::Segments(segments) = self.query_about(&candidate, query).await?
+            let IndexResponse::Segments(segments) = self.query_group_of(&candidate, query).await?
             else {
                 return Err(unexpected_response().into());
             };
@@ -325,15 +334,15 @@ impl Gateway {
             }
             let encryption = entry.attributes.encryption.as_deref();
             if encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer) {
-                return Ok(Outcome::CustomerKeyed);
+                return Ok(VersionOutcome::SkippedSseC);
             }
             self.restripe_unit(&candidate, unit).await?;
-            outcome = Outcome::Restriped;
+            outcome = VersionOutcome::Restriped;
         }
         Ok(outcome)
     }
 
-    async fn query_about(
+    async fn query_group_of(
         &self,
         candidate: &Candidate<'_>,
         query: IndexQuery,
@@ -342,9 +351,13 @@ impl Gateway {
         Ok(self.metadata().query(group, query).await?.response)
     }
 
-    /// Returns a version's parts, or the whole object; nothing if it has been replaced.
-    async fn units_of(&self, candidate: &Candidate<'_>) -> Result<Vec<Unit>, MetadataError> {
-        let (Candidate { bucket, key, entry }, mut units) = (candidate, Vec::<Unit>::new());
+    /// Returns one unit per part, or one unit for a single-part object. Returns no units if the
+    /// version has been replaced.
+    async fn list_units(
+        &self,
+        candidate: &Candidate<'_>,
+    ) -> Result<Vec<RestripeUnit>, MetadataError> {
+        let (Candidate { bucket, key, entry }, mut units) = (candidate, Vec::<RestripeUnit>::new());
         loop {
             let query = IndexQuery::ObjectParts {
                 bucket: *bucket,
@@ -354,13 +367,13 @@ impl Gateway {
                 after: units.last().and_then(|unit| unit.part).unwrap_or(0),
                 limit: LIST_KEYS_MAX as u32,
             };
-            let page = match self.query_about(candidate, query).await? {
+            let page = match self.query_group_of(candidate, query).await? {
                 IndexResponse::ObjectParts(Some(page)) => page,
                 IndexResponse::ObjectParts(None) => return Ok(Vec::new()),
                 _ => return Err(unexpected_response()),
             };
             for part in page.parts {
-                units.push(Unit {
+                units.push(RestripeUnit {
                     part: Some(part.number),
                     offset: units.last().map_or(0, |unit| unit.offset + unit.size),
                     size: part.size,
@@ -368,7 +381,7 @@ impl Gateway {
                 });
             }
             if units.is_empty() {
-                units.push(Unit {
+                units.push(RestripeUnit {
                     part: None,
                     offset: 0,
                     size: entry.size,
@@ -381,7 +394,11 @@ impl Gateway {
         }
     }
 
-    async fn restripe_unit(&self, candidate: &Candidate<'_>, unit: Unit) -> Result<(), OpError> {
+    async fn restripe_unit(
+        &self,
+        candidate: &Candidate<'_>,
+        unit: RestripeUnit,
+    ) -> Result<(), OpError> {
         let (Candidate { bucket, key, entry }, version) = (candidate, candidate.version());
         let access = InternalAccess(*bucket);
         let range = ReadRange::From(unit.offset, Some(unit.offset + unit.size));
@@ -404,18 +421,18 @@ impl Gateway {
             Some(_) => unit.checksums,
             None => object.manifest.checksums.clone(),
         };
-        let kinds = checksums.iter().map(|checksum| checksum.kind).collect();
-        let relay = RelaySource::new(Box::new(object.body), unit.size, kinds);
+        let checksum_kinds = checksums.iter().map(|checksum| checksum.kind).collect();
+        let relay = RelaySource::new(Box::new(object.body), unit.size, checksum_kinds);
         let mut source = CopySource { relay, data_key };
-        let written = self
+        let write_result = self
             .write_stripes(
                 self.metadata().group_of(*bucket, key),
                 Flow::default(),
                 &mut source,
             )
             .await;
-        let (summary, data) = written.map_err(|error| source.relay.root_cause(error))?;
-        // The only other copy is about to be released.
+        let (summary, data) = write_result.map_err(|error| source.relay.root_cause(error))?;
+        // Verify the checksums now, because the commit releases the original data.
         if summary.checksums != checksums {
             return Err(OpError::ChecksumMismatch("checksum"));
         }
@@ -452,9 +469,10 @@ impl Gateway {
     }
 }
 
-/// Whether all nodes are up and all slots in place. Otherwise the shape may be a passing one, the
-/// copies would have to move again, and repair needs the bandwidth.
-fn is_settled(map: &ClusterMap) -> bool {
+/// Whether all nodes are up, the intended node tolerance is met, and every placement group has all
+/// its disks. Otherwise restriping must wait: the shape may be temporary, the new shards would have
+/// to move again, and repair needs the bandwidth.
+fn is_cluster_stable(map: &ClusterMap) -> bool {
     map.nodes.values().all(|node| node.state == NodeState::Up)
         && map
             .tolerance(map.shape())
@@ -462,7 +480,7 @@ fn is_settled(map: &ClusterMap) -> bool {
         && map.groups_at_full_width() == map.groups.len()
 }
 
-/// An object's own data, to be stored again under its own data key.
+/// An object's data, to be rewritten and encrypted with the object's existing data key, if any.
 struct CopySource {
     relay: RelaySource,
     data_key: Option<DataKey>,
@@ -482,7 +500,7 @@ impl Source for CopySource {
         self.relay.wants_crc64()
     }
 
-    /// The object keeps its ETag, so none has to be computed.
+    /// The object keeps its ETag, so no MD5 has to be computed.
     fn hides_md5(&self) -> bool {
         true
     }

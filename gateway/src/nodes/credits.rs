@@ -49,7 +49,7 @@ enum LinkState {
 }
 
 impl LinkState {
-    fn is_connected_by(&self, link: &Link) -> bool {
+    fn is_connected_via(&self, link: &Link) -> bool {
         matches!(self, Self::Connected(current_link) if current_link.id() == link.id())
     }
 }
@@ -163,7 +163,7 @@ impl Credits {
     /// Handles a closed connection: fails the requests that wait for the node's slots. Removing
     /// them may unblock requests that are queued behind them.
     pub(super) fn close(self: &Arc<Self>, link: &Link) {
-        self.remove_node(link.node(), |state| state.is_connected_by(link));
+        self.remove_node(link.node(), |state| state.is_connected_via(link));
     }
 
     /// Handles a failure to connect to a dormant node, in the same way as a closed connection.
@@ -202,7 +202,7 @@ impl Credits {
             match table
                 .nodes
                 .get_mut(&link.node())
-                .filter(|node_credits| node_credits.link_state.is_connected_by(link))
+                .filter(|node_credits| node_credits.link_state.is_connected_via(link))
             {
                 Some(node_credits) => node_credits.free_slots.push_back((slot, remote)),
                 None => return,
@@ -251,9 +251,9 @@ fn deliver_credits(allocations: Vec<Allocation>) {
 }
 
 impl CreditTable {
-    /// Grants credits to the waiters of `changed_nodes`, the nodes at which credits were returned
-    /// or a waiter left the queue. A waiter that needs more slots than a node has in total gets an
-    /// error, so that it does not block others.
+    /// Grants credits to the requests that wait for `changed_nodes`. A node has changed if its
+    /// credits were returned, or if one of its waiters left the queue. A waiter that needs more
+    /// slots than a node has in total gets an error, so that it does not block others.
     fn serve_waiters(
         &mut self,
         owner: &Arc<Credits>,

@@ -81,7 +81,7 @@ impl DiskFill {
         self.free_units.get(&disk).copied().unwrap_or(FILL_UNITS)
     }
 
-    /// Returns how many units a disk is above the tolerated fill, or 0.
+    /// Returns the number of units by which a disk exceeds the tolerated fill level, or 0.
     pub(crate) fn excess_units(&self, disk: DiskId) -> u64 {
         self.excess_units.get(&disk).copied().unwrap_or(0)
     }

@@ -40,7 +40,7 @@ impl<T> Inbox<T> {
             let mut state = self.state.lock();
             state.responses.push(response);
             state.has_urgent_response |= is_urgent;
-            if state.is_due() {
+            if state.should_wake() {
                 state.waker.take()
             } else {
                 None
@@ -56,7 +56,7 @@ impl<T> Inbox<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();
             state.min_responses = min_responses.max(1);
-            if state.is_due() {
+            if state.should_wake() {
                 state.has_urgent_response = false;
                 return Poll::Ready(std::mem::take(&mut state.responses));
             }
@@ -81,7 +81,7 @@ impl<T> Inbox<T> {
 }
 
 impl<T> State<T> {
-    fn is_due(&self) -> bool {
+    fn should_wake(&self) -> bool {
         self.responses.len() >= self.min_responses
             || (self.has_urgent_response && !self.responses.is_empty())
     }

@@ -126,7 +126,8 @@ pub(crate) enum Waiter {
     Call(oneshot::Sender<FromNode>),
     /// A liveness probe.
     Probe,
-    /// The link itself, which remembers how the node reaches clients.
+    /// A query for the ways in which the node can reach clients. The link itself stores the
+    /// response.
     ClientAccess,
 }
 
@@ -310,8 +311,8 @@ impl Link {
         })
     }
 
-    /// Asks the node to write the ranges one after the other to `buffer`, which they must fill. The
-    /// caller must verify the data.
+    /// Asks the node to write the ranges consecutively into `buffer`. Their total size must equal
+    /// the buffer's. The caller must verify the data.
     pub(crate) fn fetch_many(
         &self,
         ranges: Vec<BlockRange>,
@@ -330,8 +331,8 @@ impl Link {
         })
     }
 
-    /// The node's write access has no deadline: a disk may hang for any length of time, and the node
-    /// writes the data once the disk recovers.
+    /// Grants the node write access to `buffer`. The grant has no deadline: a disk may hang for any
+    /// length of time, and the node writes the data once the disk recovers.
     fn grant_write(&self, buffer: Buffer, bytes: usize) -> Result<Grant, NodeError> {
         let grant = self
             .connection
@@ -492,7 +493,8 @@ impl Link {
                     _ => None,
                 };
                 inbox.deliver(FetchManyResponse { tag, result }, false);
-                // Batches share the disks' queues with single fetches, and thus their hedge delay.
+                // Batched and single fetches share the disks' queues, so they share one hedge
+                // delay.
                 return ResponseLatency::Fetch(sent_at.elapsed());
             }
             // The caller may have stopped waiting.
@@ -508,7 +510,7 @@ impl Link {
     /// Releases a fetch and its memory before the node has responded. This is a deliberate bug,
     /// which tests enable to check that it is detected.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
-        let is_this_fetch = |pending: &mut PendingRequest| match &pending.waiter {
+        let is_matching_fetch = |pending: &mut PendingRequest| match &pending.waiter {
             Waiter::Fetch {
                 inbox: pending_inbox,
                 tag: pending_tag,
@@ -519,7 +521,7 @@ impl Link {
         let mut state = self.state.lock();
         let removed_requests: Vec<_> = state
             .requests
-            .extract_if(|_, pending| is_this_fetch(pending))
+            .extract_if(|_, pending| is_matching_fetch(pending))
             .collect();
         removed_requests
             .iter()

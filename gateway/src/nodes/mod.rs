@@ -161,8 +161,10 @@ impl Shared {
 impl Nodes {
     pub(crate) fn start(config: NodesConfig, domain: Domain, metadata: Metadata) -> Self {
         let (recheck_sender, recheck_receiver) = mpsc::channel(recheck::SUSPECT_SHARDS_MAX);
-        let state = Arc::new(Shared::new(config, domain, recheck_sender));
-        let nodes = Self { shared: state };
+        let shared_state = Arc::new(Shared::new(config, domain, recheck_sender));
+        let nodes = Self {
+            shared: shared_state,
+        };
         nodes.apply_map(&metadata.map());
         let tasks = [
             tokio::spawn(monitor_nodes(nodes.clone(), metadata.clone())),
@@ -255,7 +257,8 @@ impl Nodes {
     /// Like `link`, but waits until a dormant node is connected, or connecting has failed.
     pub(crate) async fn wait_for_link(&self, node: NodeId) -> Option<Arc<Link>> {
         let peer: Arc<Peer> = Arc::clone(self.shared.peers.read().get(&node)?);
-        // Allows for an endpoint that does not respond, and for the staging slots on the next one.
+        // Allow time for one unresponsive endpoint, and for connecting to the next one and
+        // receiving its staging slots.
         let deadline = Instant::now() + 3 * CONNECT_TIMEOUT.scaled();
         while peer.dormancy().is_dormant() && Instant::now() < deadline {
             peer.dormancy().wake();
@@ -277,7 +280,7 @@ impl Nodes {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }
 
-    /// Returns the view for reads.
+    /// Returns the health view for reads.
     pub(crate) fn view_for_reading(&self) -> HealthView {
         self.cached_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
     }

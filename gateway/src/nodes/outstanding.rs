@@ -17,8 +17,8 @@ pub(super) enum RequestKind {
 
 struct PendingCount {
     count: usize,
-    /// Time of the last response of this kind. If there has been none since `count` was last zero,
-    /// the time of the first request since then.
+    /// Time of the last progress: the last response of this kind, or the request that raised
+    /// `count` from zero, whichever is later.
     last_progress_at: Instant,
 }
 

@@ -69,7 +69,7 @@ pub(super) struct NodeConnection {
 /// Connection history of one node's endpoints.
 pub(super) struct EndpointSelector {
     node: NodeId,
-    /// Offset that selects which of several equivalent network links is preferred.
+    /// Selects which of several equivalent network links is preferred.
     link_offset: usize,
     failure_ttl: Duration,
     /// Endpoints that failed, with the time and reason.
@@ -489,7 +489,7 @@ mod tests {
                 vec![unreachable_endpoint, reachable_endpoint, shm_endpoint]
             )
         );
-        selector.record_failure(unreachable_endpoint, "no answer".to_owned());
+        selector.record_failure(unreachable_endpoint, "no response".to_owned());
         assert_eq!(
             connection_plan(&selector),
             (

@@ -28,7 +28,7 @@ const RECONNECT_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(640));
 /// Poll interval and timeout for draining a replaced connection.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between liveness checks of a link, and the time allowed for a probe's response.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum interval between attempts to get more staging slots, as a multiple of
@@ -44,8 +44,8 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// With `starts_dormant`, the node is connected on first use or after a random delay, whichever
-    /// comes first.
+    /// Starts the task that keeps the node connected. With `starts_dormant`, the node is connected
+    /// on first use or after a random delay, whichever comes first.
     pub(super) fn start(
         node_id: NodeId,
         node: &Node,
@@ -126,7 +126,7 @@ struct PeerContext {
     hello: Hello,
     link_offset: usize,
     upgrade_interval: Duration,
-    down_after: Duration,
+    node_down_timeout: Duration,
 }
 
 impl PeerContext {
@@ -142,7 +142,7 @@ impl PeerContext {
             },
             link_offset: nodes_state.endpoint_offset + peer.id.0 as usize,
             upgrade_interval: nodes_state.config.upgrade_interval,
-            down_after: nodes_state.config.node_down_timeout,
+            node_down_timeout: nodes_state.config.node_down_timeout,
         })
     }
 }
@@ -213,7 +213,7 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<Shared>) {
 async fn serve_connection(
     peer: &Peer,
     context: &PeerContext,
-    shared: &Weak<Shared>,
+    nodes_state: &Weak<Shared>,
     selector: &mut EndpointSelector,
     node_connection: NodeConnection,
 ) -> Option<NodeConnection> {
@@ -229,19 +229,19 @@ async fn serve_connection(
     let mut receive_loop = Box::pin(receive_messages(
         link.clone(),
         context.credits.clone(),
-        shared.clone(),
+        nodes_state.clone(),
     ));
     let reason = tokio::select! {
         reason = &mut receive_loop => reason,
         replacement = wait_for_upgrade(peer, context, selector, &link, (&endpoint, slot_count)) => {
             // Requests in flight complete on the old connection, and new ones use the new
             // connection.
-            tokio::spawn(retire(link, receive_loop, context.down_after));
+            tokio::spawn(drain_and_close(link, receive_loop, context.node_down_timeout));
             return Some(replacement);
         }
-        () = wait_until_unused(peer, context, shared, &link) => {
+        () = wait_until_unused(peer, context, nodes_state, &link) => {
             peer.link.lock().take();
-            tokio::spawn(retire(link, receive_loop, context.down_after));
+            tokio::spawn(drain_and_close(link, receive_loop, context.node_down_timeout));
             return None;
         }
     };
@@ -271,22 +271,23 @@ async fn wait_for_upgrade(
     context: &PeerContext,
     selector: &mut EndpointSelector,
     link: &Link,
-    (current, slot_count): (&Endpoint, usize),
+    (current_endpoint, slot_count): (&Endpoint, usize),
 ) -> NodeConnection {
     let (mut poll_count, mut next_poll_at) = (0_u64, Instant::now() + context.upgrade_interval);
     // Keep this future across iterations. Detecting an unresponsive node takes two consecutive
     // checks, and a poll for a better endpoint must not restart that sequence.
-    let mut unresponsive_future = Box::pin(wait_until_unresponsive(link, context.down_after));
+    let mut unresponsive_future =
+        Box::pin(wait_until_unresponsive(link, context.node_down_timeout));
     loop {
         let advertised_endpoints = peer.endpoints();
         let has_alternatives = !selector
-            .alternatives(current, &advertised_endpoints, &context.domain)
+            .alternatives(current_endpoint, &advertised_endpoints, &context.domain)
             .is_empty();
         tokio::select! {
             () = sleep_until(next_poll_at) => {}
             () = &mut unresponsive_future, if has_alternatives => {
-                unresponsive_future.set(wait_until_unresponsive(link, context.down_after));
-                if let Some(replacement) = selector.fail_over(current, &advertised_endpoints, &context.domain, &context.hello).await {
+                unresponsive_future.set(wait_until_unresponsive(link, context.node_down_timeout));
+                if let Some(replacement) = selector.fail_over(current_endpoint, &advertised_endpoints, &context.domain, &context.hello).await {
                     return replacement;
                 }
                 continue;
@@ -295,10 +296,10 @@ async fn wait_for_upgrade(
         poll_count += 1;
         next_poll_at = Instant::now() + context.upgrade_interval;
         let advertised_endpoints = peer.endpoints();
-        if selector.can_upgrade(current, &advertised_endpoints, &context.domain)
+        if selector.can_upgrade(current_endpoint, &advertised_endpoints, &context.domain)
             && let Some(replacement) = selector
                 .try_upgrade(
-                    current,
+                    current_endpoint,
                     &advertised_endpoints,
                     &context.domain,
                     &context.hello,
@@ -310,7 +311,7 @@ async fn wait_for_upgrade(
         if slot_count < usize::from(STAGING_SLOTS_PER_PEER)
             && should_request_slots(poll_count)
             && let Some(replacement) = EndpointSelector::connect_with_more_slots(
-                current,
+                current_endpoint,
                 slot_count,
                 &context.domain,
                 &context.hello,
@@ -367,7 +368,7 @@ async fn wait_until_unresponsive(link: &Link, node_down_timeout: Duration) {
 
 /// Waits for the outstanding requests of a replaced connection, and closes the connection. Stops
 /// waiting if the node stops responding, or after `DRAIN_TIMEOUT`.
-async fn retire(
+async fn drain_and_close(
     link: Arc<Link>,
     receive_loop: impl Future<Output = String>,
     node_down_timeout: Duration,
@@ -384,7 +385,7 @@ async fn retire(
     tokio::select! {
         _ = receive_loop => {}
         () = drain => {}
-        () = sleep(RETIRE_TIMEOUT.scaled()) => {}
+        () = sleep(DRAIN_TIMEOUT.scaled()) => {}
     }
     link.fail_all_requests();
     link.connection().close().await;

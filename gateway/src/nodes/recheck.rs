@@ -25,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A shard that arrived damaged, and the node that sent it.
 pub(super) type SuspectShard = (NodeId, ShardRef);
 
-/// Sends verification requests for queued suspects, in batches.
+/// Sends verification requests for the queued shards, in batches.
 pub(super) async fn run(nodes: Nodes, mut suspect_receiver: mpsc::Receiver<SuspectShard>) {
     let mut batch = Vec::with_capacity(SUSPECT_SHARDS_MAX);
     while suspect_receiver

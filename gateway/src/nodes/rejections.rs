@@ -35,7 +35,7 @@ impl RejectReason {
 pub(super) struct RecentRejections(Mutex<HashMap<DiskId, (RejectReason, Instant)>>);
 
 impl RecentRejections {
-    /// Records a rejection, unless the error is transient and later writes may well succeed.
+    /// Records a rejection, unless the error is transient.
     pub(super) fn record(&self, disk: DiskId, error: ShardError) {
         let Some(reason) = RejectReason::from_error(error) else {
             return;

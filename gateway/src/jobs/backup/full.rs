@@ -13,8 +13,8 @@ pub(super) struct FullBackupTask {
     task: JoinSet<Result<BackupInfo, BackupError>>,
     /// The backup's number; 0 until it is allocated.
     number: Arc<AtomicU64>,
-    /// Whether the backup is rate-limited. It is if incremental backups were possible when it
-    /// started.
+    /// Whether the backup runs at the low background rate. True if incremental backups were
+    /// possible when the backup started.
     is_throttled: bool,
 }
 
@@ -49,8 +49,8 @@ impl FullBackupTask {
     ///
     /// Letting the slow backup continue would block all other backups until it completed. It could
     /// not even serve as the base of later incremental backups.
-    pub(super) fn cancel_if_blocking(&mut self, can_take_increment: bool) -> Option<u64> {
-        let is_blocking = self.is_throttled && !can_take_increment && self.is_running();
+    pub(super) fn cancel_if_blocking(&mut self, can_take_incremental: bool) -> Option<u64> {
+        let is_blocking = self.is_throttled && !can_take_incremental && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())
     }
 

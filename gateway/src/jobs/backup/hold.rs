@@ -7,8 +7,8 @@
 //!
 //! A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader that started before the
 //! snapshot. The lease prevents garbage collection of any data that is replaced or deleted later.
-//! When another backup completes, the lease's watermark (the log index before which replaced data
-//! may be collected) advances to that backup's log indexes.
+//! The lease's watermark is the log index before which replaced data may be collected. When another
+//! backup completes, the watermark advances to that backup's log indexes.
 //!
 //! If no backup completes for a long time, or a disk is full, the lease is ended to free space. The
 //! next backup creates a new lease.

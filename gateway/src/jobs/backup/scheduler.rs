@@ -28,9 +28,10 @@ const POLL_INTERVAL_RANGE: (Duration, Duration) =
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many backup intervals without a new backup, the deleted data that is retained for the
 /// newest backup is released.
-const HOLD_INTERVALS: u32 = 6;
-/// Maximum multiplier of a full backup's timeout, which grows with each consecutive abandoned
-/// attempt. With a fixed timeout, a backup that is slower than expected would never complete.
+const HOLD_INTERVAL_COUNT: u32 = 6;
+/// Maximum multiplier of a full backup's timeout. The multiplier grows with each consecutive
+/// abandoned attempt. With a fixed timeout, a backup that is slower than expected would never
+/// complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// Lowest expected backup rate. Used to compute how long to wait for another gateway's backup to
 /// finish.
@@ -62,7 +63,7 @@ impl Gateway {
                 if is_enabled {
                     interval
                 } else {
-                    MANUAL_BACKUP_HOLD_DURATION / HOLD_INTERVALS
+                    MANUAL_BACKUP_HOLD_DURATION / HOLD_INTERVAL_COUNT
                 }
                 .scaled(),
                 Instant::now(),
@@ -83,7 +84,8 @@ struct SchedulerTask {
     retention: Duration,
     observed_backups: ObservedBackups,
     backup_hold: BackupHold,
-    /// Value of the gateway's count of disk-full rejections when the scheduler last reacted to it.
+    /// The gateway's count of disk-full rejections when the scheduler last released the backup
+    /// hold.
     handled_disk_full_rejections: u64,
     full_backup: FullBackupTask,
     /// Number of a backup that cannot serve as the base of an incremental backup, because no
@@ -231,10 +233,10 @@ impl SchedulerTask {
 
     /// Advances the backup lease, or ends it if the newest backup is too old. If no backup has ever
     /// completed, the data held for the failed attempts is released after the same period
-    /// (`HOLD_INTERVALS`).
+    /// (`HOLD_INTERVAL_COUNT`).
     async fn update_backup_hold(&mut self, series: &Series) {
         let (now, backups) = (Instant::now(), &series.state.backups);
-        let is_fresh = self.observed_backups.is_newest_backup_recent(now);
+        let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);
         let is_in_progress = self.observed_backups.is_backup_in_progress(backups, now)
             || self.observed_backups.is_full_backup_in_progress(
                 series,
@@ -242,10 +244,10 @@ impl SchedulerTask {
                 now,
             );
         let result = match backups.newest() {
-            Some(newest_backup) if is_fresh => {
+            Some(newest_backup) if is_newest_recent => {
                 self.backup_hold.advance(&self.gateway, newest_backup).await
             }
-            _ if is_fresh || is_in_progress => Ok(()),
+            _ if is_newest_recent || is_in_progress => Ok(()),
             _ => self.backup_hold.release(&self.gateway).await.map(drop),
         };
         if let Err(error) = result {
@@ -359,7 +361,7 @@ impl ObservedBackups {
 
     /// Whether the newest complete backup is recent enough for its data to be held.
     fn is_newest_backup_recent(&self, now: Instant) -> bool {
-        now - self.newest_complete.1 < self.interval * HOLD_INTERVALS
+        now - self.newest_complete.1 < self.interval * HOLD_INTERVAL_COUNT
     }
 
     /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the

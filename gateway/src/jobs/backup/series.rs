@@ -1,8 +1,8 @@
 //! Decides whether the next backup can be incremental, and when another full backup is due.
 //!
 //! Full backups are throttled, so that clients do not notice them. Incremental backups (increments)
-//! continue meanwhile. Once a full backup completes, it becomes the base of all increments that
-//! have a newer snapshot than it does.
+//! continue meanwhile. Once a full backup completes, it becomes the base of all increments whose
+//! snapshots are newer than its own.
 
 use super::backup_positions;
 use crate::gateway::Gateway;
@@ -17,8 +17,8 @@ use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// A new full backup is due when the increments' total size exceeds the last full backup's size
-/// divided by this value. A new full backup is then cheaper to restore.
+/// A new full backup is due when the increments' total size exceeds this fraction (1/N) of the last
+/// full backup's size. A new full backup is then cheaper to restore.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;

@@ -34,7 +34,7 @@ pub(super) struct BacklogState {
     is_delivering_gateway: bool,
     /// Whether this gateway is currently delivering a page of events.
     pub(super) is_running: bool,
-    /// Numbers of the events that were delivered although an earlier one failed.
+    /// Sequence numbers of the events that were delivered although an earlier event failed.
     pub(super) delivered_out_of_order: BTreeSet<u64>,
     pub(super) rejections: RejectedEvents,
     backoff: Duration,

@@ -149,12 +149,12 @@ impl DeliveryTask {
 
     async fn poll(&mut self) -> Result<(), MetadataError> {
         let metadata = self.gateway.metadata().clone();
-        let polls = metadata.index_groups().into_iter().map(async |group| {
+        let page_queries = metadata.index_groups().into_iter().map(async |group| {
             let page = read_event_page(&metadata, group, "", 0).await?;
             Ok::<_, MetadataError>((group, page.backlogs))
         });
         let (mut pending_backlogs, mut last_error) = (BTreeMap::new(), None);
-        for result in join_all(polls).await {
+        for result in join_all(page_queries).await {
             match result {
                 Ok((group, backlogs)) => {
                     let non_empty_backlogs = backlogs
@@ -219,13 +219,13 @@ impl DeliveryTask {
             .entry(backlog_id.clone())
             .or_insert_with(|| BacklogState::new(&backlog, now));
         state.observe(&backlog, now);
-        let rank = rendezvous_rank(
+        let own_rank = rendezvous_rank(
             &self.live_gateways.1,
             self.gateway.lease().id(),
             &backlog_id,
         );
         let is_target_configured = self.gateway.shared.event_targets.contains(&backlog_id.1);
-        let action = state.next_action(rank, is_target_configured, now);
+        let action = state.next_action(own_rank, is_target_configured, now);
         let is_abandoned =
             action == BacklogAction::Discard && !has_rule_for(&self.gateway, &backlog_id.1);
         if action != BacklogAction::Deliver && !is_abandoned {
@@ -511,7 +511,7 @@ mod tests {
                 live_gateways
                     .iter()
                     .zip(ranks)
-                    .filter(|(_, rank)| *rank == 0)
+                    .filter(|(_, own_rank)| *own_rank == 0)
                     .map(|(lease, _)| *lease),
             );
         }

@@ -14,7 +14,10 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     let event_name = notification::event_name(details.kind).trim_start_matches("s3:");
     let mut object = Map::new();
     object.insert("key".into(), encode_key(event.key.as_str()).into());
-    if let Some(etag) = event.etag.filter(|_| version_exists_after(details.kind)) {
+    if let Some(etag) = event
+        .etag
+        .filter(|_| version_exists_after_event(details.kind))
+    {
         object.insert("size".into(), event.size.into());
         object.insert("eTag".into(), etag.to_string().into());
     }
@@ -52,7 +55,7 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
 }
 
 /// Whether the version still exists after the event.
-const fn version_exists_after(kind: EventKind) -> bool {
+const fn version_exists_after_event(kind: EventKind) -> bool {
     matches!(
         kind,
         EventKind::Put

@@ -6,7 +6,7 @@
 //! all events wait until its configuration is fixed.
 //!
 //! If all remaining events are queued behind a rejected event, the target gets no chance to accept
-//! one. The queued events are then tried out of order, one more event on each attempt.
+//! one. The queued events are then tried out of order, with one more event on each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -78,12 +78,15 @@ impl RejectedEvents {
                 .or_insert(first_rejection)
                 .attempts += 1;
         }
-        let accepts_others = |number: &u64| {
+        let target_accepted_other_events = |number: &u64| {
             self.pending_rejections
                 .get(number)
                 .is_some_and(|rejection| rejection.target_accepts_others)
         };
-        let events_to_drop: Vec<u64> = overdue_events.into_iter().filter(accepts_others).collect();
+        let events_to_drop: Vec<u64> = overdue_events
+            .into_iter()
+            .filter(target_accepted_other_events)
+            .collect();
         for number in &events_to_drop {
             self.pending_rejections.remove(number);
         }

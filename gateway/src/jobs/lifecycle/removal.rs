@@ -16,8 +16,8 @@ use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
-/// A bucket and a snapshot of its lifecycle rules. Serves as the authorizer of removals, so that a
-/// removal based on the old rules is rejected once a rule change has been acknowledged.
+/// A bucket and a snapshot of its lifecycle rules. It also authorizes removals: once a rule change
+/// has been acknowledged, a removal based on the old rules is rejected.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,

@@ -35,7 +35,7 @@ const CONCURRENT_REMOVALS_MAX: usize = 16;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINTS_PER_DAY: u32 = 20;
 
-pub(super) struct Round<'a> {
+pub(super) struct DailyScan<'a> {
     scanner: &'a LifecycleScanner,
     group: MetaGroupId,
     /// Whether the group is assigned to this gateway. False if this gateway took over a stalled
@@ -46,7 +46,7 @@ pub(super) struct Round<'a> {
     last_checkpoint_at: Instant,
 }
 
-impl<'a> Round<'a> {
+impl<'a> DailyScan<'a> {
     /// Creates a scan that resumes from `progress`.
     pub(super) fn new(
         scanner: &'a LifecycleScanner,
@@ -115,7 +115,7 @@ impl<'a> Round<'a> {
         prefix: &str,
         mut marker: Option<(String, Option<VersionRef>)>,
     ) -> Result<(), ScanError> {
-        let mut scan = ExpiryScan::default();
+        let mut expiry_scan = ExpiryScan::default();
         loop {
             let request = VersionsRequest {
                 bucket: bucket_rules.bucket.id,
@@ -144,7 +144,7 @@ impl<'a> Round<'a> {
                     last_complete_key = Some(key);
                 }
                 marker = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
-                expired_versions.extend(scan.process_entry(
+                expired_versions.extend(expiry_scan.process_entry(
                     entry,
                     &bucket_rules.rules,
                     (self.now_ms, self.scanner.day_length),
@@ -152,7 +152,7 @@ impl<'a> Round<'a> {
                 row_count += 1;
             }
             if !is_truncated {
-                expired_versions.push(scan.finish());
+                expired_versions.push(expiry_scan.finish());
             }
             let removals = expired_versions
                 .into_iter()

@@ -1,7 +1,8 @@
-//! A link's requests for direct reads.
+//! Deliveries: requests that ask a node to write a chunk into a client's memory during a direct
+//! read.
 //!
-//! Deliveries are tracked apart from other requests. Their duration depends on the client, and a
-//! stalled client must neither make a node look late nor use up the link's request limit.
+//! Deliveries are tracked separately from other requests. Their duration depends on the client, and
+//! a stalled client must neither make a node look late nor use up the link's request limit.
 
 use super::{Link, NodeError, ResponseLatency, Waiter};
 use crate::nodes::Inbox;
@@ -43,14 +44,15 @@ impl PendingDelivery {
 }
 
 impl Link {
-    /// Asks the node how it reaches clients, once per connection. Needs `DIRECT_READS_LEVEL`.
+    /// Asks the node which transports it can use to reach clients. Sends the request once per
+    /// connection. Requires `DIRECT_READS_LEVEL`.
     pub(crate) fn request_client_access(&self) {
         if !self
             .has_requested_client_access
             .swap(true, Ordering::Relaxed)
         {
-            let to_message = |request| ToNode::ClientAccess { request };
-            let result = self.send_request(RequestKind::Node, Waiter::ClientAccess, to_message);
+            let make_message = |request| ToNode::ClientAccess { request };
+            let result = self.send_request(RequestKind::Node, Waiter::ClientAccess, make_message);
             self.has_requested_client_access
                 .store(result.is_ok(), Ordering::Relaxed);
         }
@@ -66,7 +68,7 @@ impl Link {
     /// Sends a message to which the node responds with `Delivered`, and returns its request id.
     pub(crate) fn order_delivery(
         &self,
-        to_message: impl FnOnce(u32) -> ToNode,
+        make_message: impl FnOnce(u32) -> ToNode,
         inbox: &Arc<Inbox<DeliveryResponse>>,
         tag: usize,
     ) -> Result<u32, NodeError> {
@@ -88,7 +90,7 @@ impl Link {
             state.deliveries.insert(request_id, delivery);
             request_id
         };
-        let message = Bytes::from(to_message(request_id).to_bytes());
+        let message = Bytes::from(make_message(request_id).to_bytes());
         let is_posted = matches!(
             self.connection.post_send(message).now_or_never(),
             Some(Ok(_))
