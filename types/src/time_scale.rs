@@ -5,8 +5,8 @@
 //! above 1 lengthens all these durations in proportion, so that slowness is not mistaken for
 //! failure.
 //!
-//! Two kinds of durations are not scaled. One is limits that are unrelated to speed, such as the
-//! lifetime of a signature or a grant. The other is delays that only avoid redundant work.
+//! Limits that are unrelated to speed, such as the lifetime of a signature or a grant, are not
+//! scaled. Neither are delays that only avoid redundant work.
 //!
 //! The factor is set once from the configuration, before any timer starts. All processes of a
 //! cluster should use the same factor, since a sender's heartbeat interval must be shorter than the
@@ -94,8 +94,8 @@ impl FromStr for TimeScale {
 }
 
 impl fmt::Display for TimeScale {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(out)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(formatter)
     }
 }
 

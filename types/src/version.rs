@@ -19,7 +19,7 @@ pub enum Versioning {
 }
 
 /// The attributes of a version, stored alongside its manifest. New fields may be appended to this
-/// struct; they have their default values in older records.
+/// struct; in older records, those fields take their default values.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
     /// The version id. An object that was stored before tenfour supported versioning counts as the

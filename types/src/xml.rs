@@ -16,7 +16,8 @@ pub fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str
     elements_of(xml, [name]).map(|(_, content)| content)
 }
 
-/// Like [`elements`], for several names. Returns each element's name too, in document order.
+/// Like [`elements`], but matches any of several names. Returns each element's name too, in
+/// document order.
 pub fn elements_of<'a, const N: usize>(
     xml: &'a str,
     names: [&'a str; N],
@@ -35,8 +36,8 @@ pub fn elements_of<'a, const N: usize>(
         loop {
             match reader.read_event().ok()? {
                 Event::Start(tag) => {
-                    let is_tag = |name: &&str| tag.local_name().as_ref() == name.as_bytes();
-                    let Some(name) = names.into_iter().find(is_tag) else {
+                    let matches_tag = |name: &&str| tag.local_name().as_ref() == name.as_bytes();
+                    let Some(name) = names.into_iter().find(matches_tag) else {
                         continue;
                     };
                     let span = reader.read_to_end(tag.name()).ok()?;

@@ -88,7 +88,8 @@ pub(super) struct Body<'a> {
 }
 
 enum Transfer<'a> {
-    /// The slot's buffer or a batch item's body, and the unread range in it.
+    /// The buffer that holds the body (a slot or a batch item), and the unread range in that
+    /// buffer.
     Inline(&'a [u8], Range<usize>),
     Push(PushTransfer<'a>),
     Pull(PullTransfer),

@@ -49,7 +49,7 @@ pub(super) struct SessionContext {
     pub(super) requester: Requester,
     pub(super) sender: MessageSender,
     pub(super) allocator: ClientAllocator,
-    /// Whether the greeting offered CRC digests in place of BLAKE3.
+    /// Whether the gateway's greeting allowed the client to use CRC-64 digests instead of BLAKE3.
     pub(super) accepts_crc64: bool,
     /// Set if the client was offered direct reads.
     pub(super) direct: Option<DirectSession>,
@@ -75,7 +75,7 @@ pub(super) struct RequestState {
     pub(super) id: u32,
     pub(super) slot: Option<SlotRequest>,
     pub(super) follow_ups: Option<mpsc::Receiver<FollowUp>>,
-    /// The body of an item of a `PutMany`.
+    /// The body, if this request is an item of a `PutMany` batch.
     pub(super) item_body: Option<Frozen>,
     /// The SSE-C key for the object.
     pub(super) customer_key: Option<CustomerKey>,
@@ -176,7 +176,7 @@ impl SessionContext {
         final_write: FinalWrite,
     ) {
         if matches!(result, Ok(Response::BatchDone)) {
-            // The batch's items were recorded instead.
+            // Do not record the batch itself: each of its items was already recorded.
             state.metrics = None;
         } else if self.shared.audit.is_enabled() {
             self.write_audit_record(&state, &result);
@@ -227,7 +227,7 @@ impl SessionContext {
         }
     }
 
-    /// Audits and counts an item of a batch as a request of its own.
+    /// Writes the audit record and metrics of a batch item, as for a single request.
     pub(super) fn finish_item(&self, state: &RequestState, result: &Result<Response, Rejection>) {
         if self.shared.audit.is_enabled() {
             self.write_audit_record(state, result);

@@ -1,8 +1,9 @@
-//! The copies of open objects that clients read one-sidedly: one for each user and version, which
-//! lives as long as a handle uses it.
+//! In-memory copies of open objects, which clients read without involving the gateway's CPU
+//! (one-sided reads). There is one copy per user and object version. A copy exists as long as a
+//! handle uses it.
 //!
-//! The gateway does not see one-sided reads, so it cannot evict by recency. When memory is short, it
-//! evicts only from a user who holds more than the requester would.
+//! The gateway does not see one-sided reads, so it cannot evict by recency. When memory is short,
+//! it evicts only from a user who holds more memory than the requester would hold after the load.
 //!
 //! Invariant: a copy holds the verified plaintext of one version and nothing else, and its memory is
 //! never reused.
@@ -26,10 +27,11 @@ use tokio::sync::OnceCell;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of copies. Each needs a file descriptor, a mapping and perhaps a registration.
+/// Maximum number of copies. Each needs a file descriptor, a memory mapping and possibly an RDMA
+/// registration.
 const COPIES_MAX: u64 = 1024;
-/// Time between the withdrawal of a copy and the revocation of its grants. A READ that arrives later
-/// breaks the client's connection.
+/// Delay between ending a handle's access to a copy and revoking the handle's grants. An RDMA READ
+/// that arrives after the revocation breaks the client's connection.
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a load waits for memory that is about to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,13 +47,13 @@ struct CopyKey {
 
 pub(super) struct Copies {
     capacity_bytes: u64,
-    /// The pool of the connections that get grants.
+    /// The memory pool of the connections that are granted access to the copies.
     pool: Pool,
     counters: Arc<HandleCounters>,
     /// Never holds more than `COPIES_MAX` live copies.
     entries: Mutex<BTreeMap<CopyKey, Weak<LoadedCopy>>>,
     /// Number of closed handles whose grants are in their grace period.
-    expiring_count: AtomicUsize,
+    leases_in_grace_period: AtomicUsize,
 }
 
 pub(super) struct LoadedCopy {
@@ -71,7 +73,7 @@ pub(super) struct CopyLease {
     pub(super) grants: Vec<ReadGrant>,
 }
 
-pub(super) fn unavailable(reason: impl std::fmt::Display) -> Rejection {
+pub(super) fn one_sided_unavailable_error(reason: impl std::fmt::Display) -> Rejection {
     let message = format!("The object cannot be read one-sidedly: {reason}.");
     Rejection::new(ONE_SIDED_UNAVAILABLE, message)
 }
@@ -83,7 +85,7 @@ impl Copies {
             pool,
             counters,
             entries: Mutex::default(),
-            expiring_count: AtomicUsize::new(0),
+            leases_in_grace_period: AtomicUsize::new(0),
         })
     }
 
@@ -108,13 +110,14 @@ impl Copies {
             if let Some(copy) = self.try_reserve(&key, size, needed_bytes) {
                 return Ok(copy);
             }
-            if self.expiring_count.load(Relaxed) == 0 && !self.evict_for(user, needed_bytes) {
+            if self.leases_in_grace_period.load(Relaxed) == 0 && !self.evict_for(user, needed_bytes)
+            {
                 break;
             }
             sleep(RELEASE_POLL_INTERVAL).await;
         }
         increment(&self.counters.declined_loads);
-        Err(unavailable(format_args!(
+        Err(one_sided_unavailable_error(format_args!(
             "it needs {needed_bytes} bytes, and the gateway has {} of {} bytes in use \
              (one_sided_memory), for at most {COPIES_MAX} objects",
             self.counters.open_loaded_bytes.load(Relaxed),
@@ -153,11 +156,12 @@ impl Copies {
         Some(copy)
     }
 
-    /// Evicts the largest copy of the user who holds most, if that is more than `user` would hold.
-    /// Returns whether an eviction is in progress.
+    /// Evicts the largest copy of the user who holds the most memory, if that user holds more than
+    /// `user` would hold with `needed_bytes` added. Returns whether an eviction is in progress.
     fn evict_for(&self, user: &str, needed_bytes: u64) -> bool {
-        // A small copy counts as its share of `COPIES_MAX`, so that nobody can take them all.
-        let weight = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
+        // Each copy counts as at least 1/`COPIES_MAX` of the capacity, so that one user cannot use
+        // up the limit on copies with small objects.
+        let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
         let entries = self.entries.lock();
         let mut copies_by_user: BTreeMap<&str, Vec<Arc<LoadedCopy>>> = BTreeMap::new();
         for (key, copy) in &*entries {
@@ -171,14 +175,22 @@ impl Copies {
         {
             return true;
         }
-        let share = |copies: &[Arc<LoadedCopy>]| -> u64 {
-            copies.iter().map(|copy| weight(copy.charged_bytes)).sum()
+        let total_weighted_bytes = |copies: &[Arc<LoadedCopy>]| -> u64 {
+            copies
+                .iter()
+                .map(|copy| weighted_bytes(copy.charged_bytes))
+                .sum()
         };
-        let own_share = copies_by_user.get(user).map_or(0, |copies| share(copies));
+        let requester_weighted_bytes = copies_by_user
+            .get(user)
+            .map_or(0, |copies| total_weighted_bytes(copies));
         let victim = copies_by_user
             .values()
-            .filter(|copies| share(copies) > own_share + weight(needed_bytes))
-            .max_by_key(|copies| share(copies))
+            .filter(|copies| {
+                total_weighted_bytes(copies)
+                    > requester_weighted_bytes + weighted_bytes(needed_bytes)
+            })
+            .max_by_key(|copies| total_weighted_bytes(copies))
             .and_then(|copies| copies.iter().max_by_key(|copy| copy.charged_bytes));
         if let Some(victim) = victim {
             victim.is_evicted.store(true, Relaxed);
@@ -193,7 +205,8 @@ impl LoadedCopy {
         self.is_evicted.load(Relaxed)
     }
 
-    /// Returns the copy's memory. The first caller fills it, while the others wait.
+    /// Returns the copy's memory. The first caller loads the object into it, while concurrent
+    /// callers wait.
     pub(super) async fn load(
         &self,
         backend: &dyn Backend,
@@ -209,8 +222,8 @@ impl LoadedCopy {
         version: &PinnedVersion,
     ) -> Result<Export, Rejection> {
         let (size, seed) = (self.size, self.seed);
-        let mut buffer =
-            ExportBuffer::new(size + TableKind::Crc64.table_bytes(size)).map_err(unavailable)?;
+        let mut buffer = ExportBuffer::new(size + TableKind::Crc64.table_bytes(size))
+            .map_err(one_sided_unavailable_error)?;
         let mut filled_bytes = 0;
         let outcome = version.read(backend, &ReadRequest::default()).await?;
         if let ReadOutcome::Open(_, mut object) = outcome {
@@ -221,7 +234,7 @@ impl LoadedCopy {
                 if let Some(destination) = buffer.get_mut(range) {
                     destination.copy_from_slice(&chunk);
                 }
-                // Cached data arrives without any wait.
+                // Yield explicitly, because reading cached data never does.
                 tokio::task::yield_now().await;
             }
         }
@@ -229,17 +242,20 @@ impl LoadedCopy {
             let reason = format!("the object has {filled_bytes} bytes instead of {size}");
             return Err(ReadError::Unavailable(reason).into());
         }
-        let add_table = move || {
+        let append_crc_table = move || {
             let (data, table) = buffer.split_at_mut(size);
             TableKind::Crc64.fill_table(seed, data, table);
             buffer
         };
-        let buffer = spawn_blocking(add_table).await.map_err(unavailable)?;
+        let buffer = spawn_blocking(append_crc_table)
+            .await
+            .map_err(one_sided_unavailable_error)?;
         increment(&self.copies.counters.loads);
         Ok(buffer.freeze(&self.copies.pool))
     }
 
-    /// Returns a block table of `export`, the result of [`LoadedCopy::load`].
+    /// Returns the table of block checksums for `export`, which must be the result of
+    /// [`LoadedCopy::load`].
     pub(super) async fn table(
         &self,
         export: &Export,
@@ -248,18 +264,20 @@ impl LoadedCopy {
         let (size, seed, data) = (self.size, self.seed, export.data().clone());
         if kind == TableKind::Crc64 {
             let table = data.slice(size..size + kind.table_bytes(size));
-            return table.ok_or_else(|| unavailable("its checksums are missing"));
+            return table.ok_or_else(|| one_sided_unavailable_error("its checksums are missing"));
         }
-        let compute = move || {
+        let compute_table = move || {
             let mut table = vec![0; kind.table_bytes(size)];
             kind.fill_table(seed, &data[..size], &mut table);
             table.into_boxed_slice()
         };
-        let initialize = || async move {
-            let table = spawn_blocking(compute).await.map_err(unavailable)?;
+        let init_table = || async move {
+            let table = spawn_blocking(compute_table)
+                .await
+                .map_err(one_sided_unavailable_error)?;
             Ok(self.copies.pool.adopt_bytes(table).freeze())
         };
-        self.blake3_table.get_or_try_init(initialize).await.cloned()
+        self.blake3_table.get_or_try_init(init_table).await.cloned()
     }
 }
 
@@ -271,18 +289,18 @@ impl Drop for LoadedCopy {
 }
 
 impl Drop for CopyLease {
-    /// Revokes the grants after their grace period.
+    /// Revokes the grants after `GRANT_GRACE_PERIOD`.
     fn drop(&mut self) {
         if !self.grants.is_empty()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (grants, copy) = (std::mem::take(&mut self.grants), self.copy.clone());
             let copies = copy.copies.clone();
-            copies.expiring_count.fetch_add(1, Relaxed);
+            copies.leases_in_grace_period.fetch_add(1, Relaxed);
             runtime.spawn(async move {
                 sleep(GRANT_GRACE_PERIOD.scaled()).await;
                 drop((grants, copy));
-                copies.expiring_count.fetch_sub(1, Relaxed);
+                copies.leases_in_grace_period.fetch_sub(1, Relaxed);
             });
         }
     }

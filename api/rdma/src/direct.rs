@@ -1,6 +1,6 @@
-//! What direct reads (`tenfour_ops::direct`) need in every protocol: a client's window, which limits
-//! the bytes in flight to it, and the loop over a read's stripes. `send` uses them for the native
-//! protocol, and `token` for HTTP requests with a DC descriptor.
+//! Protocol-independent parts of direct reads (`tenfour_ops::direct`): the window, which limits the
+//! bytes in flight to a client, and the loop over a read's stripes. `send` uses them for the native
+//! protocol. `token` uses them for HTTP requests that name a dynamically connected (DC) target.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -26,7 +26,7 @@ pub(crate) struct DirectSession {
     pub(crate) offer: Offer,
     pub(crate) route: ClientRoute,
     pub(crate) window: Semaphore,
-    /// The endpoints that the client has been told, by node.
+    /// The node endpoints that were already sent to the client, by node.
     pub(crate) announced_nodes: Mutex<HashMap<NodeId, Arc<ClientAccess>>>,
 }
 
@@ -43,7 +43,8 @@ impl DirectSession {
                 ticket: backend.issue_ticket(rand::random(), expires_s)?,
                 min_bytes: settings.min_bytes,
             },
-            // The session's digest algorithm and lack of encryption were chosen for its provider.
+            // Nodes must use the session's provider, because the digest algorithm and the decision
+            // not to encrypt depend on the provider.
             route: ClientRoute::Listener(connection.provider()),
             window: Semaphore::new(settings.window_bytes as usize),
             announced_nodes: Mutex::default(),
@@ -51,8 +52,8 @@ impl DirectSession {
     }
 }
 
-/// Runs `transfer` for each stripe of a direct read, concurrently as far as the client's `window`
-/// allows. The window has one permit per byte.
+/// Runs `transfer` for each stripe of a direct read, with as much concurrency as the client's
+/// `window` allows. The window has one permit per byte.
 ///
 /// After a failure, waits for the transfers in progress, because their nodes may still be writing.
 pub(crate) async fn for_each_stripe<E, F>(
@@ -66,7 +67,7 @@ where
 {
     let (mut transfers, mut result) = (FuturesUnordered::new(), Ok(()));
     while result.is_ok() {
-        let mut admission = pin!(async {
+        let mut next_stripe_future = pin!(async {
             let Some(stripe) = body.next_direct().await? else {
                 return Ok(None);
             };
@@ -74,14 +75,14 @@ where
             let permit = window.acquire_many(bytes).await;
             Ok::<_, ReadError>(Some((stripe, permit)))
         });
-        let admitted = loop {
+        let next_stripe = loop {
             tokio::select! {
                 biased;
                 Some(outcome) = transfers.next() => result = result.and(outcome),
-                admitted = &mut admission => break admitted,
+                next_stripe = &mut next_stripe_future => break next_stripe,
             }
         };
-        match admitted {
+        match next_stripe {
             Ok(Some((stripe, permit))) if result.is_ok() => {
                 let stripe_transfer = transfer(stripe);
                 transfers.push(async move {
@@ -99,7 +100,7 @@ where
     result
 }
 
-/// Returns the runs of adjacent chunks that have no digest, as ranges of their indexes.
+/// Returns the index ranges of consecutive chunks that were not delivered, and so have no digest.
 pub(crate) fn missing_runs(digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
     let (mut runs, mut start) = (Vec::new(), 0);
     for run in digests.chunk_by(|left, right| left.is_some() == right.is_some()) {
@@ -111,7 +112,7 @@ pub(crate) fn missing_runs(digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
     runs
 }
 
-/// Returns the bytes that adjacent chunks cover.
+/// Returns the byte range that `chunks` cover. The chunks must be adjacent.
 pub(crate) fn byte_range(chunks: &[Chunk]) -> Range<u64> {
     let start = chunks.first().map_or(0, |chunk| chunk.offset);
     start

@@ -19,7 +19,7 @@ pub(super) enum FollowUp {
     Grants(Vec<ChunkGrant>),
 }
 
-/// The queue for a request's follow-up messages, and the kind that it accepts.
+/// The kind of follow-up message that a request accepts, and the queue for those messages.
 pub(super) type FollowUpSender = (FollowUpKind, mpsc::Sender<FollowUp>);
 
 /// The kind of follow-up message that a request accepts.

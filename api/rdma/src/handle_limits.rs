@@ -1,4 +1,4 @@
-//! Limits each user's handles and pinned bytes on this gateway, and reports their use to the
+//! Limits each user's handles and pinned bytes on this gateway, and reports the usage to the
 //! metadata service for `tenfour status`.
 
 use parking_lot::Mutex;
@@ -19,9 +19,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 pub struct HandleLimits {
     pub handles_per_user: u64,
-    /// Limit on the sum of the sizes of the objects behind a user's handles.
+    /// Limit on the total size of the objects that a user's handles refer to.
     pub pinned_bytes_per_user: u64,
-    /// Memory for the copies that clients read one-sidedly; 0 disables such reads.
+    /// Memory budget in bytes for the object copies that serve one-sided RDMA reads; 0 disables
+    /// such reads.
     pub loaded_bytes: u64,
 }
 
@@ -64,20 +65,20 @@ impl HandleAccounts {
         bytes: u64,
     ) -> Result<HandleCharge, Rejection> {
         let mut usage = self.usage.lock();
-        let (handles, pinned_bytes) = usage.get(user).copied().unwrap_or_default();
-        if handles >= self.limits.handles_per_user
+        let (handle_count, pinned_bytes) = usage.get(user).copied().unwrap_or_default();
+        if handle_count >= self.limits.handles_per_user
             || bytes > self.limits.pinned_bytes_per_user - pinned_bytes
         {
             increment(&self.counters.rejected_opens);
             let message = format!(
-                "Cannot open an object of {bytes} bytes: on this gateway the user has {handles} of \
+                "Cannot open an object of {bytes} bytes: on this gateway the user has {handle_count} of \
                  {} handles (handles_per_user), which pin {pinned_bytes} of {} bytes \
                  (pinned_per_user). Close some handles, or raise the limit.",
                 self.limits.handles_per_user, self.limits.pinned_bytes_per_user
             );
             return Err(Rejection::new("TooManyHandles", message));
         }
-        usage.insert(user.to_owned(), (handles + 1, pinned_bytes + bytes));
+        usage.insert(user.to_owned(), (handle_count + 1, pinned_bytes + bytes));
         increment(&self.counters.opens);
         increment(&self.counters.open_handles);
         self.counters.open_pinned_bytes.fetch_add(bytes, Relaxed);
@@ -108,7 +109,8 @@ impl HandleAccounts {
         }
     }
 
-    /// Reports the usage while there are handles, and once more after the last has ended.
+    /// Reports the usage periodically while any handle is open, and once more after the last one is
+    /// closed.
     pub(super) async fn report_usage(self: Arc<Self>, backend: Arc<dyn Backend>) {
         let Some(admin) = backend.admin_handles() else {
             return;

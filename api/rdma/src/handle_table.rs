@@ -1,5 +1,6 @@
-//! The handles of one session. Removing a handle releases its pin, its charge and its access to a
-//! loaded copy; only reads that have already started keep the version pinned.
+//! The handles of one session. Removing a handle unpins its object version, stops counting it
+//! against the user's limits, and ends its access to a loaded copy. Only reads that have already
+//! started keep the version pinned.
 
 use crate::copies::CopyLease;
 use crate::handle_limits::HandleCharge;
@@ -16,7 +17,7 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(super) struct HandleTable {
     state: Mutex<TableState>,
-    opened: Notify,
+    opened_notify: Notify,
 }
 
 #[derive(Default)]
@@ -26,7 +27,7 @@ struct TableState {
     last_id: u64,
 }
 
-fn no_such_handle() -> Rejection {
+fn no_such_handle_error() -> Rejection {
     let message = "This session has no such handle for the object. It was closed, or its user lost \
                    the right to read the object. Open the object again.";
     Rejection::new(NO_SUCH_HANDLE, message)
@@ -38,11 +39,12 @@ impl HandleTable {
         state.last_id += 1;
         let id = state.last_id;
         state.handles.insert(id, (version, charge));
-        self.opened.notify_one();
+        self.opened_notify.notify_one();
         id
     }
 
-    /// Fails unless the request names the handle's own object, which its audit record will show.
+    /// Returns the handle's object version. Fails unless `bucket` and `key` name that object, so
+    /// that the request's audit record shows the right object.
     pub(super) fn get(
         &self,
         id: u64,
@@ -54,24 +56,24 @@ impl HandleTable {
         version
             .filter(|version| version.access().bucket() == bucket && version.key.as_str() == key)
             .cloned()
-            .ok_or_else(no_such_handle)
+            .ok_or_else(no_such_handle_error)
     }
 
-    /// Fails if the handle has ended during the load.
+    /// Gives a handle access to a loaded copy. Fails if the handle was closed during the load.
     pub(super) fn attach_lease(&self, id: u64, lease: CopyLease) -> Result<(), Rejection> {
         let mut state = self.state.lock();
         if !state.handles.contains_key(&id) {
-            return Err(no_such_handle());
+            return Err(no_such_handle_error());
         }
         state.leases.insert(id, lease);
         Ok(())
     }
 
-    /// Returns whether the handle was open.
+    /// Closes a handle. Returns whether it was open.
     pub(super) fn remove(&self, id: u64) -> bool {
         let mut state = self.state.lock();
         let (handle, _lease) = (state.handles.remove(&id), state.leases.remove(&id));
-        // Unmapping a copy is slow.
+        // Release the lock before the lease is dropped, because unmapping a copy is slow.
         drop(state);
         handle.is_some()
     }
@@ -81,23 +83,23 @@ impl HandleTable {
         drop(state);
     }
 
-    /// Ends the access to evicted copies, and returns the affected handles.
+    /// Drops the leases on evicted copies, and returns the ids of the affected handles.
     pub(super) fn release_evicted_copies(&self) -> Vec<u64> {
         let mut state = self.state.lock();
-        let evicted = state
+        let evicted_leases = state
             .leases
             .extract_if(.., |_, lease| lease.copy.is_evicted());
-        let (ids, _leases): (Vec<_>, Vec<_>) = evicted.unzip();
+        let (ids, _leases): (Vec<_>, Vec<_>) = evicted_leases.unzip();
         drop(state);
         ids
     }
 
-    /// Returns up to `limit` handles with ids above `after`, in order.
-    pub(super) fn page(&self, after: u64, limit: usize) -> Vec<(u64, Arc<PinnedVersion>)> {
+    /// Returns up to `limit` handles with ids above `after_id`, in order.
+    pub(super) fn page(&self, after_id: u64, limit: usize) -> Vec<(u64, Arc<PinnedVersion>)> {
         let state = self.state.lock();
         let handles = state
             .handles
-            .range((Bound::Excluded(after), Bound::Unbounded));
+            .range((Bound::Excluded(after_id), Bound::Unbounded));
         let page = handles.take(limit);
         page.map(|(id, (version, _))| (*id, version.clone()))
             .collect()
@@ -105,7 +107,7 @@ impl HandleTable {
 
     pub(super) async fn wait_until_not_empty(&self) {
         while self.state.lock().handles.is_empty() {
-            self.opened.notified().await;
+            self.opened_notify.notified().await;
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Open objects: opens and loads handles, and ends those whose user has lost the right to read.
-//! Reads by request go through `objects`, like any GET.
+//! Object handles: opens them, loads their objects for one-sided reads, and revokes a handle when
+//! its user loses read permission. Other reads through a handle are served by `objects`, like any
+//! GET.
 
 use crate::context::{RequestState, SessionContext};
-use crate::copies::{CopyLease, unavailable};
+use crate::copies::{CopyLease, one_sided_unavailable_error};
 use crate::digest::Digester;
 use crate::encryption::with_customer_key_conditions;
 use crate::objects::{access_request_for_operation, build_read_request, object_info, object_key};
@@ -29,16 +30,18 @@ use tenfour_types::native::{
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// Interval between checks for evicted copies, and for rights that have ended without a change of
-/// the configuration: by the clock, or through an object's tags or ACL.
+/// Interval between checks for evicted copies and lost permissions. A permission can be lost
+/// without a configuration change: through a time condition, or a change to the object's tags or
+/// ACL.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(400);
-/// Number of handles that are checked in each interval, or between two yields.
-const REVIEW_PAGE_HANDLES: usize = 1024;
-const CONCURRENT_LOOKUPS: usize = 16;
-/// Time for the lookups of one page of handles.
+/// Number of handles that are checked per interval. After a configuration change, all handles are
+/// checked, with a yield after each page of this size.
+const HANDLES_PER_REVIEW_PAGE: usize = 1024;
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
+/// Timeout for looking up the tags and ACLs of one page of handles.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Rejects a handle's selector on an operation that would ignore it, such as a delete.
+/// Rejects `?open` and `?handle=ID` on an operation that would ignore them, such as a delete.
 pub(super) fn validate_selector(
     selector: VersionSelector<'_>,
     operation: &Operation,
@@ -54,10 +57,10 @@ pub(super) fn validate_selector(
         ),
         _ => true,
     };
-    is_valid.then_some(()).ok_or_else(invalid_selector)
+    is_valid.then_some(()).ok_or_else(invalid_selector_error)
 }
 
-fn invalid_selector() -> Rejection {
+fn invalid_selector_error() -> Rejection {
     let message = "A handle is opened by Head with ?open. Only Head, Get, Load and Close use it, \
                    with ?handle=ID.";
     Rejection::new("InvalidRequest", message)
@@ -84,7 +87,8 @@ impl SessionContext {
         let key = object_key(key)?;
         let request = build_read_request(read, selector, state.customer_key.take())?;
         let mut outcome = request.get(backend, access, &key).await?;
-        // Only a version that is stored here can be pinned.
+        // Only a version that this cluster stores can be pinned, so copy it from the import source
+        // first.
         if let ReadOutcome::Open(_, object) = &outcome
             && object.is_passed_through()
         {
@@ -106,7 +110,8 @@ impl SessionContext {
         let charge = accounts.charge(access.account(), object.manifest.size)?;
         let version = Arc::new(PinnedVersion::new(backend, access, key, object)?);
         let handle = self.handles.insert(version.clone(), charge);
-        // The review of a concurrent change of the configuration may have missed this handle.
+        // Check again: the review after a concurrent configuration change may have missed this
+        // handle.
         if !version.is_allowed(backend) {
             self.handles.remove(handle);
             return Err(OpError::from(AccessError::Denied).into());
@@ -118,7 +123,8 @@ impl SessionContext {
         Ok(Response::Opened { handle, object })
     }
 
-    /// Closes a handle as soon as the request arrives, so that no overload can make it leak.
+    /// Closes a handle as soon as the request arrives, so that the handle does not leak if the
+    /// request is rejected because of overload.
     pub(super) fn close_handle_if_requested(&self, request: &Request) {
         if let Operation::Handle(HandleOperation::Close) = request.operation
             && let (_, VersionSelector::Handle(id)) = VersionSelector::split(&request.bucket)
@@ -134,7 +140,7 @@ impl SessionContext {
         operation: HandleOperation,
     ) -> Result<Response, Rejection> {
         let VersionSelector::Handle(id) = selector else {
-            return Err(invalid_selector());
+            return Err(invalid_selector_error());
         };
         match operation {
             HandleOperation::Close => Ok(Response::Closed),
@@ -148,8 +154,8 @@ impl SessionContext {
     async fn load(&self, id: u64, version: &PinnedVersion) -> Result<Response, Rejection> {
         let connection = &self.sender.connection;
         if connection.is_encrypted() || version.needs_customer_key() {
-            return Err(unavailable(
-                "the connection is encrypted, and READs are not",
+            return Err(one_sided_unavailable_error(
+                "the connection is encrypted, but RDMA READs would transfer the data unencrypted",
             ));
         }
         let copies = &self.shared.copies;
@@ -167,7 +173,10 @@ impl SessionContext {
         let access = if connection.provider() == Provider::Shm {
             self.handles.attach_lease(id, lease)?;
             CopyAccess::Mapped {
-                token: connection.send_export(export).await.map_err(unavailable)?,
+                token: connection
+                    .send_export(export)
+                    .await
+                    .map_err(one_sided_unavailable_error)?,
                 bytes: export.data().len() as u64,
             }
         } else {
@@ -197,24 +206,26 @@ impl SessionContext {
         for start in (0..bytes).step_by(GRANT_BYTES) {
             let range = start..bytes.min(start + GRANT_BYTES);
             let grant = connection.grant_read(source.clone(), range, WHILE_CONNECTED);
-            let grant = grant.map_err(unavailable)?;
+            let grant = grant.map_err(one_sided_unavailable_error)?;
             remotes.push(grant.remote());
             grants.push(grant);
         }
         Ok(remotes)
     }
 
-    /// Ends handles whose right has ended, and withdraws evicted copies. Never returns.
+    /// Revokes handles whose user has lost read permission, and withdraws access to evicted copies.
+    /// Never returns.
     pub(super) async fn review_handles(
         self: Arc<Self>,
         mut config_updates: watch::Receiver<Arc<Config>>,
     ) {
-        // Separate loops, so that slow lookups do not delay this one.
-        let follow_config = async {
+        // This loop is separate from the periodic review, so that slow lookups there do not delay
+        // revocations after a configuration change.
+        let review_on_config_change = async {
             while config_updates.changed().await.is_ok() {
                 let mut cursor = 0;
                 loop {
-                    let page = self.handles.page(cursor, REVIEW_PAGE_HANDLES);
+                    let page = self.handles.page(cursor, HANDLES_PER_REVIEW_PAGE);
                     let Some((last_id, _)) = page.last() else {
                         break;
                     };
@@ -224,7 +235,7 @@ impl SessionContext {
                 }
             }
         };
-        tokio::join!(follow_config, self.review_periodically());
+        tokio::join!(review_on_config_change, self.review_periodically());
     }
 
     async fn review_periodically(self: &Arc<Self>) {
@@ -232,13 +243,15 @@ impl SessionContext {
         loop {
             self.handles.wait_until_not_empty().await;
             sleep(REVIEW_INTERVAL).await;
-            self.withdraw(self.handles.release_evicted_copies());
-            let page = self.handles.page(cursor, REVIEW_PAGE_HANDLES);
-            cursor = page.get(REVIEW_PAGE_HANDLES - 1).map_or(0, |(id, _)| *id);
+            self.notify_withdrawn(self.handles.release_evicted_copies());
+            let page = self.handles.page(cursor, HANDLES_PER_REVIEW_PAGE);
+            cursor = page
+                .get(HANDLES_PER_REVIEW_PAGE - 1)
+                .map_or(0, |(id, _)| *id);
             let mut lookups = FuturesUnordered::new();
             let look_up_all = async {
                 for (_, version) in &page {
-                    if lookups.len() == CONCURRENT_LOOKUPS {
+                    if lookups.len() == CONCURRENT_LOOKUPS_MAX {
                         lookups.next().await;
                     }
                     lookups.push(version.refresh_attributes(backend));
@@ -263,11 +276,12 @@ impl SessionContext {
                 revoked_ids.push(*id);
             }
         }
-        self.withdraw(revoked_ids);
+        self.notify_withdrawn(revoked_ids);
     }
 
-    /// Notifies the client in the background, so that it cannot delay revocations by not receiving.
-    fn withdraw(self: &Arc<Self>, ids: Vec<u64>) {
+    /// Tells the client that these handles were withdrawn. Runs in the background, so that a client
+    /// that stops receiving cannot delay revocations.
+    fn notify_withdrawn(self: &Arc<Self>, ids: Vec<u64>) {
         if ids.is_empty() {
             return;
         }
@@ -276,7 +290,7 @@ impl SessionContext {
             for chunk in ids.chunks(WITHDRAWALS_PER_MESSAGE_MAX) {
                 let handles = chunk.to_vec();
                 if let Err(error) = context.sender.send(&ToClient::Withdrawn { handles }).await {
-                    return tracing::debug!(%error, "failed to notify a client of ended handles");
+                    return tracing::debug!(%error, "failed to notify a client that object handles were withdrawn");
                 }
             }
         });

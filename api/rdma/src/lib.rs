@@ -4,8 +4,8 @@
 //! Start at [`RdmaServer`] in `server`, which accepts connections and limits their memory. `login`
 //! authenticates a connection, and `session` dispatches its concurrent requests to `objects`,
 //! `batch`, `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
-//! `body` receives the data of a PUT, and `send` sends that of a GET. `handles` serves open objects,
-//! and `copies` holds those that clients read one-sidedly.
+//! `body` receives the data of a PUT, and `send` sends the data of a GET. `handles` manages object
+//! handles, and `copies` holds the in-memory object copies for one-sided reads.
 //!
 //! [`token`] implements a second mode, in which requests arrive over HTTP and only their bodies use
 //! RDMA.

@@ -1,8 +1,9 @@
 //! Authenticates a client before anything else is served. See `tenfour_types::native::login`.
 //!
 //! A failed login does not reveal why it failed. An unknown user costs the same work as a wrong
-//! proof, including the refresh of the cached users. The only exception is that a client is told
-//! that its temporary credentials have expired, once it has proved that it knows their secret key.
+//! proof, including the refresh of the cached users. The only exception is expired temporary
+//! credentials: the client is told of the expiry, but only after it has proved that it knows their
+//! secret key.
 
 use bytes::Bytes;
 use std::sync::Arc;

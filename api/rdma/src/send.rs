@@ -1,8 +1,8 @@
 //! Sends the data of a native read: through the gateway, or by a direct read.
 //!
-//! For each stripe of a direct read, the gateway assigns the chunks to their
-//! nodes, the client grants each node its chunks, and the gateway orders the deliveries. Chunks
-//! that do not arrive are assigned again, to the gateway itself.
+//! For each stripe of a direct read, the gateway tells the client which node will send each chunk.
+//! The client grants each node write access for its chunks, and the gateway then tells the nodes to
+//! send them. Chunks that do not arrive are reassigned to the gateway, which sends them itself.
 //!
 //! Invariant: a chunk is reported as delivered only after its WRITE has been executed, or has been
 //! posted on the same connection as the report.
@@ -26,8 +26,8 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 impl SessionContext {
-    /// Sends `body`, which is `range_bytes` long, to the client. Returns the digest and the last
-    /// WRITE for the response.
+    /// Sends `body`, which is `range_bytes` long, to the client. Returns the digest, and the last
+    /// WRITE, which is posted together with the response.
     pub(crate) async fn send_body(
         &self,
         body: &mut dyn BodyStream,
@@ -36,7 +36,7 @@ impl SessionContext {
         state: &mut RequestState,
     ) -> Result<([u8; 32], FinalWrite), Rejection> {
         if self
-            .read_directly(body, range_bytes, &digester, state)
+            .try_direct_read(body, range_bytes, &digester, state)
             .await?
         {
             return Ok(([0; 32], None));
@@ -48,9 +48,9 @@ impl SessionContext {
         Ok(writer.finish())
     }
 
-    /// Returns false, and leaves the body untouched, if the request or the data does not allow a
-    /// direct read.
-    async fn read_directly(
+    /// Sends the body with a direct read. Returns false, and leaves the body untouched, if the
+    /// request or the data does not allow a direct read.
+    async fn try_direct_read(
         &self,
         body: &mut dyn BodyStream,
         range_bytes: u64,
@@ -96,7 +96,8 @@ struct DirectRead<'a> {
     context: &'a SessionContext,
     session: &'a DirectSession,
     request_id: u32,
-    /// Locked from an `Assign` until its response, so that the two need no id.
+    /// Locked from sending an `Assign` until its response arrives, so that no id is needed to match
+    /// the two.
     follow_ups: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
     digest_kind: DigestKind,
     range_bytes: u64,
@@ -109,7 +110,7 @@ impl DirectRead<'_> {
     async fn transfer(&self, stripe: Box<dyn DirectStripe>) -> Result<(), Rejection> {
         let chunks = stripe.chunks();
         self.announce_nodes(&*stripe).await?;
-        let mut grants = self.assign(chunks.to_vec()).await?;
+        let mut grants = self.request_grants(chunks.to_vec()).await?;
         let to_destination = |grant: &ChunkGrant| match *grant {
             ChunkGrant::Gateway(_) => None,
             ChunkGrant::Node { connection, remote } => Some(Destination::Connection {
@@ -132,7 +133,7 @@ impl DirectRead<'_> {
                 node: None,
                 ..chunks[*index]
             });
-            let new_grants = self.assign(failed_chunks.collect()).await?;
+            let new_grants = self.request_grants(failed_chunks.collect()).await?;
             for (index, grant) in failed_indexes.into_iter().zip(new_grants) {
                 grants[index] = grant;
             }
@@ -159,7 +160,7 @@ impl DirectRead<'_> {
         .await
     }
 
-    /// Tells the client the endpoints of the stripe's nodes, unless it knows them.
+    /// Sends the client the endpoints of the stripe's nodes, unless they were already sent.
     async fn announce_nodes(&self, stripe: &dyn DirectStripe) -> Result<(), Rejection> {
         let mut announced_nodes = self.session.announced_nodes.lock().await;
         for (index, chunk) in stripe.chunks().iter().enumerate() {
@@ -177,7 +178,7 @@ impl DirectRead<'_> {
     }
 
     /// Asks the client for one grant per chunk.
-    async fn assign(&self, chunks: Vec<Chunk>) -> Result<Vec<ChunkGrant>, Rejection> {
+    async fn request_grants(&self, chunks: Vec<Chunk>) -> Result<Vec<ChunkGrant>, Rejection> {
         let lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
         let mut follow_ups = self.follow_ups.lock().await;
         let id = self.request_id;
@@ -185,7 +186,7 @@ impl DirectRead<'_> {
         let idle_timeout = self.context.shared.idle_timeout.scaled();
         let Ok(Some(FollowUp::Grants(grants))) = timeout(idle_timeout, follow_ups.recv()).await
         else {
-            // A late response must not be taken for the response to the next `Assign`.
+            // A late response must not be mistaken for the response to the next `Assign`.
             follow_ups.close();
             let message = "The client did not grant access to its buffer in time.";
             return Err(Rejection::new("RequestTimeout", message));
@@ -214,8 +215,9 @@ impl DirectRead<'_> {
             DigestKind::Blake3 => Digester::Blake3(Box::default()),
             DigestKind::Crc64 => Digester::Crc64(0),
         };
-        let bytes = u64::from(destination.bytes);
-        let mut writer = ClientMemoryWriter::new(self.context, Some(destination), bytes, digester);
+        let chunk_bytes = u64::from(destination.bytes);
+        let mut writer =
+            ClientMemoryWriter::new(self.context, Some(destination), chunk_bytes, digester);
         while writer.remaining() > 0 {
             if unsent_data.is_empty() {
                 *unsent_data = next_data(source).await?;
@@ -235,8 +237,8 @@ impl DirectRead<'_> {
         Ok(digest)
     }
 
-    /// A CRC is linear: each chunk contributes its own CRC, shifted past the bytes that follow it.
-    /// Stripes can therefore be added in any order.
+    /// Adds the chunks' CRCs to `range_crc`. A CRC is linear: each chunk contributes its own CRC,
+    /// shifted past the bytes that follow it. Stripes can therefore be added in any order.
     fn add_to_range_crc(&self, chunks: &[Chunk], digests: &[[u8; 32]]) {
         for (chunk, crc) in chunks.iter().zip(digests.iter().map_while(crc64_of_digest)) {
             let following_bytes = self.range_bytes - chunk.offset - u64::from(chunk.bytes);

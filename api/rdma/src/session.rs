@@ -67,7 +67,7 @@ pub(super) struct Session {
 
 /// Returns the policy condition keys that all requests on a connection share.
 fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
-    let address = if connection.provider() == Provider::Shm {
+    let source_ip = if connection.provider() == Provider::Shm {
         Some(IpAddr::from(Ipv4Addr::LOCALHOST))
     } else {
         let socket = connection
@@ -81,13 +81,14 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
     };
     // Fail closed if the address is unknown: an `Allow` conditioned on the source IP does not
     // apply, and a `Deny` does.
-    let address = address.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+    let source_ip =
+        source_ip.map_or_else(|| "unknown".to_owned(), |source_ip| source_ip.to_string());
     vec![
         (
             "aws:SecureTransport".to_owned(),
             connection.is_encrypted().to_string(),
         ),
-        ("aws:SourceIp".to_owned(), address),
+        ("aws:SourceIp".to_owned(), source_ip),
     ]
 }
 
@@ -562,13 +563,13 @@ fn shutting_down_error() -> Rejection {
 }
 
 async fn send_close_notice(sender: &MessageSender, error: Rejection) {
-    let send_future = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
+    let notice_future = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
         sender.send(&ToClient::Closing(error.into())).await?;
         // The client disconnects once it has read the notice.
         sender.connection.closed().await;
         Ok::<_, OperationError>(())
     });
-    if !matches!(send_future.await, Ok(Ok(()))) {
+    if !matches!(notice_future.await, Ok(Ok(()))) {
         tracing::debug!("failed to notify a client that its session has ended");
     }
 }

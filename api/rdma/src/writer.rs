@@ -74,13 +74,13 @@ impl<'a> ClientMemoryWriter<'a> {
                 .buffer
                 .get_mut(chunk.filled_bytes..)
                 .unwrap_or_default();
-            let (head, rest) = data.split_at(data.len().min(free_space.len()));
-            if let Some(space) = free_space.get_mut(..head.len()) {
-                space.copy_from_slice(head);
+            let (fitting_data, rest) = data.split_at(data.len().min(free_space.len()));
+            if let Some(space) = free_space.get_mut(..fitting_data.len()) {
+                space.copy_from_slice(fitting_data);
             }
-            self.digester.update(head);
-            chunk.filled_bytes += head.len();
-            self.copied_bytes += head.len() as u64;
+            self.digester.update(fitting_data);
+            chunk.filled_bytes += fitting_data.len();
+            self.copied_bytes += fitting_data.len() as u64;
             self.chunk = Some(chunk);
             data = rest;
         }
@@ -171,7 +171,7 @@ impl<'a> ClientMemoryWriter<'a> {
     }
 }
 
-/// This error never reaches the client, since the connection has failed.
+/// Builds the error for a failed connection. The client never receives this error.
 pub(crate) fn connection_lost_error(error: OperationError) -> Rejection {
     OpError::Metadata(format!("lost the connection to the client: {error}")).into()
 }

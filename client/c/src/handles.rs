@@ -1,4 +1,5 @@
-//! C functions for open objects: opening them, reading through their handles, and views.
+//! C functions for open objects: opening them, reading through their handles, and creating views of
+//! their data.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::call::{Call, PreparedCall, run_call};
@@ -41,24 +42,23 @@ fn new_handle(client: &Arc<Client>, handle: ObjectHandle) -> Handle<OpenObject> 
     })
 }
 
-fn describe(handle: &ObjectHandle) -> ViewPtr<ObjectView> {
+fn handle_object_view(handle: &ObjectHandle) -> ViewPtr<ObjectView> {
     object_view(handle.object(), (0, handle.size()), "")
 }
 
-fn opened_view(
+fn open_results_view(
     client: &Arc<Client>,
     results: impl IntoIterator<Item = Result<ObjectHandle, Error>>,
 ) -> ViewPtr<BatchView> {
     let to_view = |result: Result<ObjectHandle, Error>| match result {
-        Ok(handle) => {
-            ResultView::success(describe(&handle), 0).with_handle(new_handle(client, handle))
-        }
+        Ok(handle) => ResultView::success(handle_object_view(&handle), 0)
+            .with_handle(new_handle(client, handle)),
         Err(error) => ResultView::failure(&error.into()),
     };
     batch_view(results.into_iter().map(to_view).collect())
 }
 
-fn options_for_many(options: OptionsPtr<COpenOptions>) -> Result<OpenOptions, CallError> {
+fn read_batch_open_options(options: OptionsPtr<COpenOptions>) -> Result<OpenOptions, CallError> {
     let options = options.read()?.to_sdk_options()?;
     if options.version.is_some() {
         let message = "a version id belongs to one object: pass it to tenfour_open, or omit it";
@@ -67,7 +67,7 @@ fn options_for_many(options: OptionsPtr<COpenOptions>) -> Result<OpenOptions, Ca
     Ok(options)
 }
 
-/// Like `run_call`, for a call on a handle.
+/// Like `run_call`, but for a call on an object handle.
 fn run_handle_call<C: Future<Output = Result<(), CallError>> + Send + 'static>(
     handle: &Handle<OpenObject>,
     call: &Handle<Call>,
@@ -95,8 +95,8 @@ extern "C" fn tenfour_open(
         let options = options.read()?.to_sdk_options()?;
         let (handle, client) = (handle.require_non_null("handle")?, client.clone());
         let future = async move {
-            let opened = client.sdk.open(&bucket, &key, &options).await?;
-            handle.set(|| new_handle(&client, opened));
+            let opened_handle = client.sdk.open(&bucket, &key, &options).await?;
+            handle.set(|| new_handle(&client, opened_handle));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -119,11 +119,11 @@ extern "C" fn tenfour_open_many(
         let keys: Vec<String> = keys
             .map(|key| key.to_required_string("key"))
             .collect::<Result<_, _>>()?;
-        let options = options_for_many(options)?;
+        let options = read_batch_open_options(options)?;
         let (batch, client) = (batch.require_non_null("batch")?, client.clone());
         let future = async move {
             let results = client.sdk.open_many(&bucket, &keys, &options).await;
-            batch.set(|| opened_view(&client, results));
+            batch.set(|| open_results_view(&client, results));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -142,11 +142,11 @@ extern "C" fn tenfour_open_prefix(
     run_call(client.required("client"), &call, |client| {
         let bucket = bucket.to_required_string("bucket")?;
         let prefix = prefix.to_optional_string("prefix")?.unwrap_or_default();
-        let options = options_for_many(options)?;
+        let options = read_batch_open_options(options)?;
         let (batch, client) = (batch.require_non_null("batch")?, client.clone());
         let future = async move {
             let handles = client.sdk.open_prefix(&bucket, &prefix, &options).await?;
-            batch.set(|| opened_view(&client, handles.into_iter().map(Ok)));
+            batch.set(|| open_results_view(&client, handles.into_iter().map(Ok)));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -193,10 +193,10 @@ extern "C" fn tenfour_handle_read(
     }
     run_handle_call(&handle, &call, |client, handle| {
         let (destination, memory) = client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
-        let is_staged = size < ZERO_COPY_BYTES_MIN && !memory.is_registered();
+        let uses_intermediate_copy = size < ZERO_COPY_BYTES_MIN && !memory.is_registered();
         let future = async move {
             let length = match destination {
-                ReadDestination::Host(mut buffer) if is_staged => {
+                ReadDestination::Host(mut buffer) if uses_intermediate_copy => {
                     handle.read_at(offset, &mut buffer).await?
                 }
                 ReadDestination::Host(buffer) => handle.read_into(offset, buffer).await.1?,
@@ -245,7 +245,7 @@ extern "C" fn tenfour_handle_view(
         let length = handle.size().saturating_sub(offset).min(size as u64);
         let future = async move {
             let data: Box<dyn AsRef<[u8]> + Send> = match handle.try_view(offset..offset + length) {
-                Some(mapped) => Box::new(mapped),
+                Some(mapped_view) => Box::new(mapped_view),
                 None => Box::new(read_copy(&handle, offset, length as usize).await?),
             };
             view.set(|| data_view(data));
@@ -299,7 +299,7 @@ extern "C" fn tenfour_handle_key(
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_handle_object(handle: Handle<OpenObject>) -> ViewPtr<ObjectView> {
     let object = handle.clone_arc();
-    object.map_or(ViewPtr::NULL, |object| describe(&object.handle))
+    object.map_or(ViewPtr::NULL, |object| handle_object_view(&object.handle))
 }
 
 #[unsafe(no_mangle)]

@@ -29,7 +29,7 @@ use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Minimum size of an unregistered buffer that is read into directly over verbs. For a smaller one,
+/// Minimum size of an unregistered buffer for a zero-copy read over verbs. For a smaller buffer,
 /// copying from a pool buffer is cheaper than registering the caller's memory.
 pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Alignment of allocated buffers.
@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// expires, the client disconnects to end that access.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Receiver of a channel that closes when nothing accesses the memory any more.
+/// The receiver of a channel that closes when nothing accesses the memory any more.
 type ReleaseReceiver = watch::Receiver<()>;
 /// A buffer's start address and exclusive end address.
 type AddressRange = (usize, usize);
@@ -171,8 +171,8 @@ impl ReleaseFlag {
 }
 
 impl BorrowedMemory {
-    /// Makes the call wait for the memory's release even if it succeeds. A batch needs this, since
-    /// it succeeds even if some of its requests were abandoned.
+    /// Makes the call wait for the memory's release even if it succeeds. A batch call needs this,
+    /// because it can succeed while some of its abandoned requests still access the memory.
     pub fn without_early_release(self) -> Self {
         Self {
             is_registered: false,

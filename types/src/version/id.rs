@@ -1,4 +1,5 @@
-//! Version ids: this cluster's own, and those that imported versions keep from another store.
+//! Version ids. An id is either assigned by this cluster, or *foreign*: assigned by another store,
+//! and kept when the version was imported. An id's *position* is its `order` and `nonce`.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -11,14 +12,15 @@ const NULL_VERSION_ID: &str = "null";
 /// Separates the position of an imported version from its foreign id in a listing marker.
 const MARKER_SEPARATOR: char = '~';
 /// Set in the encoded `order` if a foreign id follows. postcard encodes a `u128` without this bit
-/// exactly like a `u64`, so all other ids have the encoding of earlier levels.
+/// exactly like a `u64`, so ids that are not foreign keep the encoding of earlier feature levels.
 const FOREIGN_FLAG: u128 = 1 << 64;
 
 /// Identifies a version of a key. Clients see 32 hexadecimal digits, the foreign id of an imported
 /// version, or `null` for the version written while versioning was not enabled.
 ///
 /// Invariant: newer versions compare greater, and a key has at most one null version. Imported
-/// versions are older than all others, so a client's write wins whenever they arrive.
+/// versions are older than all others, so a client's write stays the latest version even if an
+/// imported version arrives after it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct VersionId {
     /// Increases with each version of the key. Imported versions are numbered separately.
@@ -53,7 +55,7 @@ impl VersionId {
         self.nonce == 0
     }
 
-    /// Returns the version's place in its key's history; newer versions have a greater one.
+    /// Returns the version's rank in its key's history. Newer versions have a greater rank.
     pub const fn rank(self) -> (bool, u64) {
         (self.foreign.is_none(), self.order)
     }
@@ -79,7 +81,7 @@ impl VersionId {
 }
 
 impl Ord for VersionId {
-    /// Breaks ties as the metadata's row keys do.
+    /// Orders by rank. Ties are broken in the same way as in the metadata tables' row keys.
     fn cmp(&self, other: &Self) -> Ordering {
         let sort_key = |id: &Self| (id.rank(), Reverse((id.nonce, id.foreign)));
         sort_key(self).cmp(&sort_key(other))
@@ -129,13 +131,13 @@ impl<'de> Visitor<'de> for VersionIdVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<VersionId, A::Error> {
-        let invalid_id = || A::Error::custom(VersionIdError);
-        let flagged_order: u128 = fields.next_element()?.ok_or_else(invalid_id)?;
-        let order = u64::try_from(flagged_order & !FOREIGN_FLAG).map_err(|_| invalid_id())?;
-        let nonce = fields.next_element()?.ok_or_else(invalid_id)?;
+        let invalid_id_error = || A::Error::custom(VersionIdError);
+        let flagged_order: u128 = fields.next_element()?.ok_or_else(invalid_id_error)?;
+        let order = u64::try_from(flagged_order & !FOREIGN_FLAG).map_err(|_| invalid_id_error())?;
+        let nonce = fields.next_element()?.ok_or_else(invalid_id_error)?;
         let foreign = match flagged_order & FOREIGN_FLAG {
             0 => None,
-            _ => Some(fields.next_element()?.ok_or_else(invalid_id)?),
+            _ => Some(fields.next_element()?.ok_or_else(invalid_id_error)?),
         };
         Ok(VersionId {
             order,
@@ -145,8 +147,8 @@ impl<'de> Visitor<'de> for VersionIdVisitor {
     }
 }
 
-/// A version id that another S3 store assigned: `null`, or 16 to 46 URL-safe characters. That covers
-/// MinIO's UUIDs and the ids of Amazon S3 and Ceph.
+/// A version id that another S3 store assigned: `null`, or 16 to 46 URL-safe characters. This
+/// format covers MinIO's UUIDs and the ids of Amazon S3 and Ceph.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ForeignId([u8; Self::BYTES_MAX]);
@@ -178,10 +180,10 @@ impl FromStr for ForeignId {
     type Err = VersionIdError;
 
     fn from_str(text: &str) -> Result<Self, VersionIdError> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let is_valid = text == NULL_VERSION_ID
             || ((Self::BYTES_MIN..=Self::BYTES_MAX).contains(&text.len())
-                && text.bytes().all(is_allowed));
+                && text.bytes().all(is_allowed_byte));
         is_valid.then(|| Self::padded(text)).ok_or(VersionIdError)
     }
 }
@@ -223,8 +225,8 @@ pub enum VersionRef {
 }
 
 impl VersionRef {
-    /// Returns the foreign id that this reference may stand for. The ids of another tenfour cluster
-    /// look like this cluster's own.
+    /// Returns this reference interpreted as a foreign id. Even a `VersionRef::Id` may be foreign,
+    /// because another tenfour cluster's ids have the same format as this cluster's.
     pub fn to_foreign(self) -> Option<ForeignId> {
         match self {
             Self::Null => None,
@@ -241,7 +243,8 @@ impl VersionRef {
         }
     }
 
-    /// Returns whether the encoding contains a foreign id, which earlier levels cannot decode.
+    /// Returns whether the encoding contains a foreign id, which processes at earlier feature
+    /// levels cannot decode.
     pub const fn is_foreign(self) -> bool {
         matches!(
             self,

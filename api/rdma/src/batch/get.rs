@@ -1,4 +1,5 @@
-//! `GetMany`. The objects are packed into the same chunks, so many small ones share one WRITE.
+//! Handles `GetMany`. The objects are packed into shared chunks, so many small objects need only
+//! one RDMA WRITE.
 
 use super::bounded_key;
 use crate::context::{RequestState, SessionContext};
@@ -21,7 +22,7 @@ use tenfour_types::native::batch::{
 };
 use tenfour_types::native::{Operation, Read, Refusal, Request, Response, VersionSelector};
 
-/// Fills the rest of an object that failed midway.
+/// Padding for the unsent part of an object whose read failed midway.
 static ZEROS: [u8; 64 << 10] = [0; _];
 
 impl SessionContext {
@@ -34,11 +35,11 @@ impl SessionContext {
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let _permit = self.admit_batch(version_selector, count)?;
-        let to_items = |follow_up| match follow_up {
+        let extract_items = |follow_up| match follow_up {
             FollowUp::ReadItems(items) => Some(items),
             _ => None,
         };
-        let items = self.receive_items(state, count, to_items).await?;
+        let items = self.receive_items(state, count, extract_items).await?;
         let (mut item_states, mut reads) = (Vec::new(), Vec::new());
         for (position, item) in items.into_iter().enumerate() {
             let (item_state, read) = self.start_read((access, state), position, item);
@@ -47,8 +48,8 @@ impl SessionContext {
         }
         let backend = &*self.shared.backend;
         let mut objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
-        let capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
-        let missing_bytes = reject_overflow(&mut objects, capacity);
+        let capacity_bytes = destination.map_or(0, |destination| u64::from(destination.bytes));
+        let overflow_sizes = reject_overflowing_objects(&mut objects, capacity_bytes);
 
         let (mut objects, mut position, mut offset) = (objects.into_iter(), 0, 0);
         while position < reads.len() {
@@ -69,7 +70,7 @@ impl SessionContext {
                         let result = self.write_object(&mut writer, read, object).await?;
                         (object_offset, result)
                     }
-                    (Err(error), _) => (missing_bytes[position], Err(error)),
+                    (Err(error), _) => (overflow_sizes[position], Err(error)),
                     (_, Err(error)) => (0, Err(error.clone())),
                 };
                 self.finish_item(&item_states[position], &result);
@@ -118,7 +119,7 @@ impl SessionContext {
         (state, read)
     }
 
-    /// Appends an object's data. The inner error fails only this object; the outer one means that
+    /// Appends an object's data. An inner error fails only this object. An outer error means that
     /// nothing more can be written to the client.
     async fn write_object(
         &self,
@@ -138,7 +139,7 @@ impl SessionContext {
                 Some(Err(error)) => error,
                 _ => ReadError::Unavailable("the object's data has the wrong length".to_owned()),
             };
-            // The objects that follow keep their offsets.
+            // Pad with zeros, so that the following objects keep their offsets.
             while remaining_bytes > 0 {
                 let zeros = &ZEROS[..remaining_bytes.min(ZEROS.len() as u64) as usize];
                 writer.push(zeros).await?;
@@ -161,9 +162,9 @@ fn range_bytes(object: &OpenObject) -> u64 {
     object.range.1 - object.range.0
 }
 
-/// Fails each object that does not fit after the preceding ones. Returns the size of each such
-/// object, and 0 for the others.
-fn reject_overflow(objects: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
+/// Replaces each object that does not fit in the remaining `free_bytes` with an error. Returns the
+/// size of each such object, and 0 for the others.
+fn reject_overflowing_objects(objects: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
     let reject_if_too_large = |result: &mut OpenResult| {
         let bytes = result.as_ref().map_or(0, range_bytes);
         if bytes <= free_bytes {

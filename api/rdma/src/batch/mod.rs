@@ -1,7 +1,7 @@
 //! `GetMany` and `PutMany`: receiving their items, and sending their results.
 //!
-//! Each item has a `RequestState` of its own, so it is authorized, audited and counted like a single
-//! request. An error of the batch as a whole is recorded as one request.
+//! Each item has its own `RequestState`, so it is authorized, audited and counted like a single
+//! request. An error that fails the whole batch is recorded as one request.
 
 mod get;
 mod put;
@@ -19,7 +19,7 @@ use tenfour_types::native::{Request, ToClient, VersionSelector};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-/// Against the limit on a user's requests in flight, this many items count as one more request.
+/// This many batch items count as one extra request toward a user's limit on requests in flight.
 const ITEMS_PER_PERMIT: u32 = 32;
 
 impl SessionContext {
@@ -47,16 +47,16 @@ impl SessionContext {
         &self,
         state: &mut RequestState,
         count: u32,
-        to_items: fn(FollowUp) -> Option<Vec<T>>,
+        extract_items: fn(FollowUp) -> Option<Vec<T>>,
     ) -> Result<Vec<T>, Rejection> {
         // All messages share one deadline, so that a client cannot prolong a batch item by item.
         let (mut items, deadline) = (Vec::new(), self.client_deadline());
         while items.len() < count as usize {
             let follow_up = next_follow_up(state, deadline).await?;
-            items.extend(to_items(follow_up).ok_or(SourceError::Truncated)?);
+            items.extend(extract_items(follow_up).ok_or(SourceError::Truncated)?);
         }
         if items.len() > count as usize {
-            let message = "The batch has more items than its request states.";
+            let message = "The batch has more items than its request declared.";
             return Err(Rejection::new("InvalidArgument", message));
         }
         Ok(items)
@@ -66,8 +66,8 @@ impl SessionContext {
         Instant::now() + self.shared.idle_timeout.scaled()
     }
 
-    /// Starts the audit record and metrics of the item at `position`, which is equivalent to
-    /// `request`. Returns the item's state, and its access request unless it is rejected.
+    /// Starts the audit record and metrics of the item at `position`. `request` is the equivalent
+    /// single request. Returns the item's state, and either its access request or its rejection.
     fn start_item(
         &self,
         (batch_access, batch_state): (&AccessRequest, &RequestState),
@@ -93,7 +93,8 @@ impl SessionContext {
     }
 }
 
-/// Shortens a key that is too long, so that it stays invalid without bloating logs.
+/// Truncates an oversized key to just above the length limit, so that it stays invalid but does not
+/// bloat the logs.
 fn bounded_key(mut key: String) -> String {
     key.truncate(key.ceil_char_boundary(KEY_BYTES_MAX + 1));
     key

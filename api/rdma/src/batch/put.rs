@@ -1,5 +1,5 @@
-//! `PutMany`. The bodies arrive with one WRITE, and the items then run as concurrent PUTs. They thus
-//! reach the data path at the same moment, which packs them into shared stripes.
+//! Handles `PutMany`. The bodies arrive in one RDMA WRITE, and the items then run as concurrent
+//! PUTs. Because they arrive together, the data path packs them into shared stripes.
 
 use super::{bounded_key, next_follow_up};
 use crate::body::GRANT_TTL;
@@ -27,11 +27,11 @@ impl SessionContext {
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let _permit = self.admit_batch(version_selector, count)?;
-        let to_items = |follow_up| match follow_up {
+        let extract_items = |follow_up| match follow_up {
             FollowUp::WriteItems(items) => Some(items),
             _ => None,
         };
-        let items = self.receive_items(state, count, to_items).await?;
+        let items = self.receive_items(state, count, extract_items).await?;
         let sizes = items.iter().map(|item| item.content.size);
         let total_bytes = sizes.fold(0, u64::saturating_add);
         if total_bytes > PUT_MANY_BYTES_MAX as u64
@@ -47,11 +47,11 @@ impl SessionContext {
         }
         let (bodies, _memory_permit) = self.receive_bodies(total_bytes as usize, state).await?;
 
-        let (mut puts, mut offset) = (Vec::new(), 0);
+        let (mut put_futures, mut offset) = (Vec::new(), 0);
         for (position, item) in items.into_iter().enumerate() {
             let end = offset + item.content.size as usize;
             let body = bodies.slice(offset..end);
-            puts.push(Box::pin(self.put_item(
+            put_futures.push(Box::pin(self.put_item(
                 (access, state),
                 position,
                 item,
@@ -59,8 +59,8 @@ impl SessionContext {
             )));
             offset = end;
         }
-        let mut results = Vec::with_capacity(puts.len());
-        for (item_state, result) in join_all(puts).await {
+        let mut results = Vec::with_capacity(put_futures.len());
+        for (item_state, result) in join_all(put_futures).await {
             if result.is_ok() {
                 state.transports = item_state.transports;
             }
@@ -74,21 +74,23 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    /// Grants the client memory for all bodies, and returns it once the client cannot change it.
+    /// Grants the client a buffer for all bodies. Returns the buffer once the client has written it
+    /// and can no longer change it.
     async fn receive_bodies(
         &self,
-        bytes: usize,
+        total_bytes: usize,
         state: &mut RequestState,
     ) -> Result<(Frozen, MemoryPermit), Rejection> {
-        let lease = self.allocator.lease(bytes.max(1)).await;
+        let lease = self.allocator.lease(total_bytes.max(1)).await;
         let (mut buffer, permit) = lease.map_err(|_| slow_down())?;
-        // Otherwise a client could skip the write, and guess the previous contents by their digest.
+        // Zero the buffer. Otherwise a client could skip the write, and learn the buffer's previous
+        // contents by guessing their digest.
         buffer.fill(0);
-        if bytes == 0 {
+        if total_bytes == 0 {
             return Ok((buffer.freeze(), permit));
         }
         let connection = &self.sender.connection;
-        let grant = connection.grant_write(buffer, 0..bytes, GRANT_TTL.scaled());
+        let grant = connection.grant_write(buffer, 0..total_bytes, GRANT_TTL.scaled());
         let grant = grant.map_err(|_| slow_down())?;
         let message = ToClient::WriteHere {
             id: state.id,

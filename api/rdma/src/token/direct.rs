@@ -12,8 +12,8 @@ use tokio::sync::Semaphore;
 /// The GID and LID of a client's port.
 type PortAddress = (Option<[u8; 16]>, u16);
 
-/// The windows of the client ports that have direct reads in progress. These clients have no
-/// session, so all requests for one port share a window.
+/// The windows (limits on bytes in flight) of the client RDMA ports that have direct reads in
+/// progress. These clients have no session, so all requests for one port share a window.
 #[derive(Default)]
 pub(super) struct PortWindows(Mutex<HashMap<PortAddress, Weak<Semaphore>>>);
 
@@ -33,8 +33,8 @@ impl PortWindows {
     }
 }
 
-/// Has the nodes write a body to `memory`, which must be long enough. `write_range` writes the
-/// bytes that no node delivered, given their stream, offset and length.
+/// Asks the nodes to write a body to `memory`, which must be large enough. For each range that no
+/// node delivered, calls `write_range` with the range's data stream, offset and length.
 pub(super) async fn read_to_dc_target<F>(
     body: &mut dyn BodyStream,
     memory: DcMemory,

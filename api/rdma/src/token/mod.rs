@@ -422,8 +422,8 @@ impl TokenService {
     }
 
     /// Writes `body`, which is `body_len` bytes long, into the client's memory. If the descriptor
-    /// is not supported, nothing is consumed from `body`. Nodes write to a DC target themselves if
-    /// they can, with at most `window_bytes` in flight.
+    /// is not supported, nothing is consumed from `body`. If possible, the nodes write directly to
+    /// a DC target, with at most `window_bytes` in flight.
     pub async fn write_to_client(
         &self,
         owner: &str,

@@ -17,8 +17,8 @@ pub(super) struct PendingTransfer {
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
     pub(super) params: Prepare,
-    /// The buffer that receives a PUT's data. Declared before `queue_pair`, to which it is exposed,
-    /// so that the buffer is dropped first.
+    /// The buffer that receives a PUT's data. It is exposed to `queue_pair`, and is declared before
+    /// that field so that it is dropped first.
     pub(super) staging: Option<(ExposedMemory<Buffer>, MemoryPermit)>,
     pub(super) queue_pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
