@@ -35,8 +35,8 @@ impl AdminClient {
         Ok(Self(client.for_service("tenfour")))
     }
 
-    /// Posts JSON to `path`, which must need no percent-encoding, and asks for a response of the
-    /// media type `accept`.
+    /// Posts JSON to `path`, and asks for a response of the media type `accept`. `path` must not
+    /// contain characters that need percent-encoding.
     pub async fn post(&self, path: &str, json: String, accept: &str) -> Result<Lines, ClientError> {
         let headers = [("accept", accept), ("content-type", "application/json")];
         let request = UnsignedRequest {

@@ -123,8 +123,14 @@ pub struct Body(BodyKind);
 
 enum BodyKind {
     Bytes(Full<Bytes>),
-    Pattern { pattern: Pattern, position: u64 },
-    File { file: std::fs::File, remaining: u64 },
+    Pattern {
+        pattern: Pattern,
+        position: u64,
+    },
+    File {
+        file: std::fs::File,
+        remaining_bytes: u64,
+    },
 }
 
 impl Body {
@@ -136,8 +142,11 @@ impl Body {
     /// Streams a file. Its length is fixed when it is opened.
     pub fn file(path: &std::path::Path) -> std::io::Result<Self> {
         let file = std::fs::File::open(path)?;
-        let remaining = file.metadata()?.len();
-        Ok(Self(BodyKind::File { file, remaining }))
+        let remaining_bytes = file.metadata()?.len();
+        Ok(Self(BodyKind::File {
+            file,
+            remaining_bytes,
+        }))
     }
 }
 impl From<Bytes> for Body {
@@ -171,10 +180,14 @@ impl HttpBody for Body {
             BodyKind::Bytes(bytes) => Pin::new(bytes)
                 .poll_frame(context)
                 .map_err(|never| match never {}),
-            BodyKind::File { file, remaining } => {
-                let frame_len = FRAME_BYTES.min(usize::try_from(*remaining).unwrap_or(FRAME_BYTES));
+            BodyKind::File {
+                file,
+                remaining_bytes,
+            } => {
+                let frame_len =
+                    FRAME_BYTES.min(usize::try_from(*remaining_bytes).unwrap_or(FRAME_BYTES));
                 let mut frame = vec![0; frame_len];
-                *remaining -= frame_len as u64;
+                *remaining_bytes -= frame_len as u64;
                 Poll::Ready((frame_len > 0).then(|| {
                     file.read_exact(&mut frame)
                         .map(|()| Frame::data(frame.into()))
@@ -192,7 +205,9 @@ impl HttpBody for Body {
         match &self.0 {
             BodyKind::Bytes(bytes) => bytes.is_end_stream(),
             BodyKind::Pattern { pattern, position } => *position >= pattern.len,
-            BodyKind::File { remaining, .. } => *remaining == 0,
+            BodyKind::File {
+                remaining_bytes, ..
+            } => *remaining_bytes == 0,
         }
     }
 
@@ -200,7 +215,9 @@ impl HttpBody for Body {
         match &self.0 {
             BodyKind::Bytes(bytes) => bytes.size_hint(),
             BodyKind::Pattern { pattern, position } => SizeHint::with_exact(pattern.len - position),
-            BodyKind::File { remaining, .. } => SizeHint::with_exact(*remaining),
+            BodyKind::File {
+                remaining_bytes, ..
+            } => SizeHint::with_exact(*remaining_bytes),
         }
     }
 }

@@ -20,7 +20,7 @@ pub struct Upload {
     bucket: String,
     key: String,
     id: String,
-    /// `upload_id` as a C string.
+    /// `id` as a C string.
     c_upload_id: CString,
     /// Checked when the upload is completed.
     precondition: Precondition,

@@ -309,7 +309,7 @@ impl ResultView {
         result
     }
 
-    /// Adds a handle, which the C caller frees.
+    /// Adds a handle, which the C caller must free.
     pub fn with_handle<T>(mut self, handle: Handle<T>) -> Self {
         self.handle = handle.into_raw();
         self
@@ -349,7 +349,7 @@ fn to_c_millis(unix_ms: u64) -> i64 {
 }
 
 /// The functions with which C frees results.
-mod freed {
+mod free_functions {
     #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
     use super::{BatchView, ErrorView, ListingView, ObjectView, ViewPtr, catch_panic_or};

@@ -1,5 +1,5 @@
-//! Batches: functions that read or store many objects in one call. An item's failure is returned
-//! in its place, as an exception object.
+//! Batches: functions that read or store many objects in one call. If an item fails, its result is
+//! an exception object, which is returned instead of raised.
 
 use crate::calls::{BUFFER_TOO_SMALL, ClientCore};
 use crate::client::{NativeClient, ObjectTuple, to_object_tuple};
@@ -64,7 +64,7 @@ fn require_host_memory(memory: Memory) -> PyResult<PythonMemory> {
     }
 }
 
-/// Reads items into a buffer of the client's own.
+/// Reads items into a staging buffer that the client allocates.
 async fn read_staged(
     core: &ClientCore,
     bucket: &str,
@@ -83,8 +83,8 @@ async fn read_staged(
     Ok((buffer.ok_or(Error::Broken)?, batch))
 }
 
-/// Reads items into new `bytes` objects. Returns `None` for the items that are too large to gain
-/// from a batch, which the caller reads singly.
+/// Reads items into new `bytes` objects. Returns `None` for each item that is too large to benefit
+/// from a batch. The caller must read those items with single GETs.
 #[pyfunction]
 pub fn get_many(
     py: Python<'_>,
@@ -95,31 +95,35 @@ pub fn get_many(
     let core = client.core(py)?;
     let mut outcomes: Vec<_> = items.iter().map(|_| None).collect();
     let mut buffer_bytes = items.len() * GUESSED_ITEM_BYTES;
-    let mut pending: (Vec<usize>, Vec<GetItem>) =
+    let mut pending_indexes_and_items: (Vec<usize>, Vec<GetItem>) =
         items.into_iter().map(to_get_item).enumerate().unzip();
-    let mut is_size_known = false;
-    while !pending.0.is_empty() {
-        let (indexes, items) = std::mem::take(&mut pending);
+    let mut are_sizes_known = false;
+    while !pending_indexes_and_items.0.is_empty() {
+        let (indexes, items) = std::mem::take(&mut pending_indexes_and_items);
         let (buffer, batch) = core.wait(py, || read_staged(&core, bucket, &items, buffer_bytes))?;
         let requested_count = items.len();
         for ((index, item), result) in indexes.into_iter().zip(items).zip(batch.items) {
             if matches!(&result, Err(error) if error.code() == Some(BUFFER_TOO_SMALL)) {
-                pending.0.push(index);
-                pending.1.push(item);
+                pending_indexes_and_items.0.push(index);
+                pending_indexes_and_items.1.push(item);
                 continue;
             }
-            let copy_out = |item: GotItem| {
+            let copy_to_bytes_object = |item: GotItem| {
                 core.record_copy(item.bytes);
                 PyBytes::new(py, &buffer[item.span()]).unbind()
             };
-            outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_out)));
+            outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
         }
-        // A request with known sizes reads nothing only if the objects keep growing.
-        let is_stuck = is_size_known && pending.0.len() == requested_count;
-        if is_stuck || batch.missing_bytes > pending.0.len() as u64 * BATCHED_ITEM_BYTES_MAX {
+        // Once the sizes are known, a request can fail to read any item only if the objects keep
+        // growing.
+        let is_stuck = are_sizes_known && pending_indexes_and_items.0.len() == requested_count;
+        if is_stuck
+            || batch.missing_bytes
+                > pending_indexes_and_items.0.len() as u64 * BATCHED_ITEM_BYTES_MAX
+        {
             break;
         }
-        (buffer_bytes, is_size_known) = (batch.missing_bytes as usize, true);
+        (buffer_bytes, are_sizes_known) = (batch.missing_bytes as usize, true);
     }
     Ok(outcomes)
 }

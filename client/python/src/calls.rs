@@ -388,7 +388,8 @@ impl ClientCore {
         Ok((response.bytes, response.into()))
     }
 
-    /// Hands memory to the SDK, through the registration cache if an RDMA device will access it.
+    /// Passes memory to the SDK. Uses the registration cache if an RDMA device will access the
+    /// memory.
     fn adopt(&self, memory: PythonMemory, uses_rdma_device: bool) -> RegionSlice {
         match uses_rdma_device && memory.bytes() >= self.zero_copy_min_bytes {
             true => self.registrations.get(&self.client, memory),
@@ -431,8 +432,10 @@ impl ClientCore {
     ) -> Result<usize, Error> {
         if self.is_copied_read(handle, range.len()) {
             let mut destination = writable_slice(region, range)?;
-            let read = handle.read_at(position, &mut destination);
-            return read.await.inspect(|length| self.record_copy(*length));
+            let read_future = handle.read_at(position, &mut destination);
+            return read_future
+                .await
+                .inspect(|length| self.record_copy(*length));
         }
         let mut length = 0;
         for start in range.clone().step_by(GET_BYTES_MAX) {
@@ -442,7 +445,8 @@ impl ClientCore {
         Ok(length)
     }
 
-    /// Returns whether a read through a handle copies, so that its memory needs no registration.
+    /// Returns whether a read through a handle copies the data with the CPU. The destination memory
+    /// then needs no registration.
     fn is_copied_read(&self, handle: &ObjectHandle, length: usize) -> bool {
         length < self.zero_copy_min_bytes.max(1)
             || matches!(handle.mode(), ReadMode::Mapped | ReadMode::RdmaRead)

@@ -46,10 +46,10 @@ type VersionPage = (Vec<(String, Option<VersionTuple>)>, Option<String>);
 /// A client. Its methods may be called concurrently from any number of threads.
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeClient {
-    calls: Mutex<Option<Arc<ClientCore>>>,
+    shared_core: Mutex<Option<Arc<ClientCore>>>,
     /// Used to detect a fork: a child process inherits the client's memory, but none of the
     /// client's threads.
-    process: u32,
+    creator_pid: u32,
 }
 
 #[pymethods]
@@ -109,8 +109,8 @@ impl NativeClient {
         })?;
         let core = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
         Ok(Self {
-            calls: Mutex::new(Some(Arc::new(core))),
-            process: std::process::id(),
+            shared_core: Mutex::new(Some(Arc::new(core))),
+            creator_pid: std::process::id(),
         })
     }
 
@@ -462,7 +462,7 @@ impl NativeClient {
     /// In a forked child, abandons the client and returns the file descriptors that the child must
     /// close. Later calls return an empty list.
     fn left_to_parent(&self) -> Vec<RawFd> {
-        let core = self.calls.try_lock().and_then(|mut core| core.take());
+        let core = self.shared_core.try_lock().and_then(|mut core| core.take());
         let descriptors = core
             .as_ref()
             .map_or_else(Vec::new, |core| core.client.lifelines());
@@ -476,7 +476,7 @@ impl NativeClient {
         if self.is_forked() {
             return;
         }
-        let client_core = self.calls.lock().take();
+        let client_core = self.shared_core.lock().take();
         py.detach(|| {
             if let Some(core) = client_core.and_then(Arc::into_inner) {
                 core.close();
@@ -495,14 +495,14 @@ impl NativeClient {
                  client.in_this_process()",
             ));
         }
-        self.calls
+        self.shared_core
             .lock()
             .clone()
             .ok_or_else(|| invalid_request("this client is closed"))
     }
 
     pub fn is_forked(&self) -> bool {
-        self.process != std::process::id()
+        self.creator_pid != std::process::id()
     }
 }
 
@@ -510,7 +510,7 @@ impl Drop for NativeClient {
     /// Leaks the client in a forked child, which cannot shut it down.
     fn drop(&mut self) {
         if self.is_forked() {
-            std::mem::forget(self.calls.get_mut().take());
+            std::mem::forget(self.shared_core.get_mut().take());
         }
     }
 }
@@ -558,7 +558,7 @@ fn parse_etag_argument(text: &str) -> PyResult<ETag> {
 }
 
 fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
-    let error_message = |_| {
+    let length_error_message = |_| {
         format!(
             "customer_key must be 32 raw bytes (not hex or base64), got {} bytes",
             bytes.len()
@@ -567,7 +567,7 @@ fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
     bytes
         .try_into()
         .map(CustomerKey)
-        .map_err(|error| PyValueError::new_err(error_message(error)))
+        .map_err(|error| PyValueError::new_err(length_error_message(error)))
 }
 
 fn parse_timeout(seconds: f64) -> Result<Duration, PyErr> {

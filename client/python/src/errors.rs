@@ -69,7 +69,7 @@ fn exception_class_for_code(code: &str) -> &'static str {
         "BufferTooSmall" => "BufferTooSmall",
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => "Busy",
         "XAmzContentSHA256Mismatch" => "Corrupt",
-        // Only read-only calls fail with these codes. For other calls, the SDK reports
+        // Only read-only calls fail with `InternalError`. For other calls, the SDK reports
         // `OutcomeUnknown` instead.
         "InternalError" | "InsufficientStorage" => "Error",
         _ => "InvalidRequest",

@@ -10,8 +10,8 @@ use pyo3::types::PyBytes;
 use std::sync::Arc;
 use tenfour_client::native::{ObjectHandle, OpenOptions};
 
-/// Mapped ranges up to this size are copied without releasing the GIL, which would cost more than
-/// the copy.
+/// Mapped ranges up to this size are copied while holding the GIL, because releasing the GIL would
+/// cost more than the copy.
 const INLINE_COPY_BYTES_MAX: u64 = 64 << 10;
 
 /// An open version of an object. It keeps its client alive.
@@ -107,13 +107,14 @@ impl NativeHandle {
     ) -> PyResult<Option<MappedRange>> {
         self.core(py)?;
         let range = offset..offset + self.clamp_length(offset, length);
-        // Verifying a long range takes a while.
+        // Release the GIL, because verifying a long range is slow.
         let view = py.detach(|| self.handle.try_view(range));
         Ok(view.map(MappedRange::new))
     }
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        // A closed client's handles ended with its session, and a parent's are not the child's.
+        // There is nothing to close if the client is closed, since its handles ended with its
+        // session. After a fork, the handle belongs to the parent process.
         let Ok(core) = self.core(py) else {
             return Ok(());
         };
@@ -125,7 +126,7 @@ impl NativeHandle {
 }
 
 impl Drop for NativeHandle {
-    /// Leaks the handle in a forked child, which must not close it for the parent.
+    /// Leaks the handle in a forked child, because closing it would also close it for the parent.
     fn drop(&mut self) {
         if self.client.get().is_forked() {
             std::mem::forget(self.handle.clone());
@@ -167,10 +168,10 @@ pub fn open_many(
     let results = core.wait(py, || async {
         Ok(core.client.open_many(bucket, &keys, &options).await)
     })?;
-    let wrap = |handle| NativeHandle::new(client, handle);
+    let to_native_handle = |handle| NativeHandle::new(client, handle);
     Ok(results
         .into_iter()
-        .map(|result| ItemOutcome::new(py, result.map(wrap)))
+        .map(|result| ItemOutcome::new(py, result.map(to_native_handle)))
         .collect())
 }
 
@@ -184,6 +185,6 @@ pub fn open_prefix(
     let (py, options) = (client.py(), open_options(None, one_sided));
     let core = client.get().core(py)?;
     let handles = core.wait(py, || core.client.open_prefix(bucket, prefix, &options))?;
-    let wrap = |handle| NativeHandle::new(client, handle);
-    Ok(handles.into_iter().map(wrap).collect())
+    let to_native_handle = |handle| NativeHandle::new(client, handle);
+    Ok(handles.into_iter().map(to_native_handle).collect())
 }

@@ -39,7 +39,7 @@ fn set_timeout_scale(factor: f64) -> PyResult<()> {
 /// Returns each transport's name and, if it is unavailable on this machine, the reason.
 #[pyfunction]
 fn transports() -> Vec<(String, Option<String>)> {
-    let describe = |provider: Provider| {
+    let describe_transport = |provider: Provider| {
         (
             provider.to_string(),
             provider
@@ -49,7 +49,7 @@ fn transports() -> Vec<(String, Option<String>)> {
         )
     };
     [Provider::Verbs, Provider::Shm, Provider::Tcp]
-        .map(describe)
+        .map(describe_transport)
         .into()
 }
 

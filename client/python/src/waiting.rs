@@ -51,7 +51,8 @@ impl Cancellation {
         result.map(Bound::unbind)
     }
 
-    /// Interrupts the current or next wait. A second cancellation interrupts the call's cleanup.
+    /// Interrupts the current or next wait. Calling this again also interrupts the cleanup of the
+    /// cancelled call.
     fn cancel(&self) {
         self.0.notify_one();
     }

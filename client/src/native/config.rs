@@ -31,9 +31,8 @@ pub struct ClientConfig {
     pub fallback_http: Option<String>,
     /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
-    /// Timeout for connecting, including login; 10 s by default. As long as no gateway has ever
-    /// responded, the addresses may simply be wrong. This timeout then also limits client creation
-    /// and each call.
+    /// Timeout for connecting, including login; 10 s by default. Until a gateway first responds,
+    /// this timeout also limits client creation and each call, so that wrong addresses fail fast.
     pub connect_deadline: Duration,
     /// Response timeout; 120 s by default. If a call gets no response for this long, the client
     /// closes the connection. Every message for the call resets the timer. A call that transfers
@@ -113,8 +112,9 @@ impl ClientConfig {
 /// Controls retries; see [`super::retry`] for the rationale.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts per call, including the first. Retries within `patience` of the
-    /// first failure do not count. 5 by default; 1 disables retries.
+    /// Maximum number of attempts per call, including the first. Retries made within the time
+    /// `patience` after the first failure do not count toward this limit. 5 by default; 1 disables
+    /// retries.
     pub attempts_max: u32,
     /// How long to keep retrying while a gateway is unreachable or unavailable, as during a
     /// restart. One minute by default.
@@ -148,8 +148,8 @@ pub enum PutMode {
     /// The client writes into memory that the gateway grants. A small object goes into a slot, and
     /// a larger one is written chunk by chunk.
     Push,
-    /// The gateway reads the client's memory. If the memory is the caller's own and the gateway
-    /// cannot read it, the data is transferred as with `Push`.
+    /// The gateway reads the client's memory. If the buffer is not from the client's pool and the
+    /// gateway cannot read it, the data is transferred as with `Push`.
     Pull,
 }
 

@@ -27,7 +27,7 @@ use std::ops::Range;
 use std::sync::{Arc, Once, OnceLock};
 use tenfour_gpu::{CudaMemory, CudaRegion, PointerError};
 use tenfour_rdma::{
-    DeviceGrant, DeviceMemory, DeviceRegion as Grantable, Frozen, GrantError, Pool,
+    DeviceGrant, DeviceMemory, DeviceRegion as ExportedRegion, Frozen, GrantError, Pool,
 };
 use tenfour_types::Scaled as _;
 use tenfour_types::native::{Operation, TransferMode, VersionSelector};
@@ -53,11 +53,11 @@ struct SharedDeviceMemory {
     memory: Arc<CudaRegion>,
     /// The memory as exported through DMA-BUF, so that gateways can be granted access to it. Set on
     /// first use; `None` if the export failed and the data must be copied instead.
-    exported_memory: OnceLock<Option<Grantable>>,
+    exported_memory: OnceLock<Option<ExportedRegion>>,
 }
 
 impl SharedDeviceMemory {
-    fn export_once(&self, pool: &Pool) -> Option<Grantable> {
+    fn export_once(&self, pool: &Pool) -> Option<ExportedRegion> {
         let export_dma_buf = || {
             let memory = &self.memory;
             let dma_buf = memory
@@ -163,15 +163,15 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        dest: &DeviceRegion,
+        destination_region: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Got, Error> {
-        dest.check_writable()?;
+        destination_region.check_writable()?;
         let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
             let result = match self.route().await {
                 Ok(route) => {
-                    self.get_to_device_once(&route, (bucket, key), dest, options)
+                    self.get_to_device_once(&route, (bucket, key), destination_region, options)
                         .await
                 }
                 Err(failure) => Err(failure),
@@ -249,10 +249,7 @@ impl Client {
         let mut digest = None;
         loop {
             let result = match self.route().await {
-                Ok(Route::Rdma(link)) => {
-                    self.pull_from_device(&link, call, source, &mut digest)
-                        .await
-                }
+                Ok(Route::Rdma(link)) => self.put_in_place(&link, call, source, &mut digest).await,
                 Ok(Route::Http(_)) => Ok(None),
                 Err(failure) => Err(failure),
             };
@@ -268,7 +265,7 @@ impl Client {
 
     /// Sends a PUT in which the gateway reads the GPU memory in place. Returns `None` if the data
     /// must be copied through host memory instead.
-    async fn pull_from_device(
+    async fn put_in_place(
         &self,
         link: &Arc<Link>,
         put_call: PutCall<'_>,
@@ -314,21 +311,26 @@ impl Client {
         &self,
         route: &Route<'_>,
         bucket_and_key: (&str, &str),
-        dest: &DeviceRegion,
+        destination_region: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Got, Failure> {
         if let Route::Rdma(link) = route
-            && let Some(exported_memory) = self.export_for_link(link, dest).await?
+            && let Some(exported_memory) = self.export_for_link(link, destination_region).await?
             && let Some(result) = self
-                .get_in_place(link, bucket_and_key, (&exported_memory, dest), options)
+                .get_in_place(
+                    link,
+                    bucket_and_key,
+                    (&exported_memory, destination_region),
+                    options,
+                )
                 .await?
         {
             return Ok(result);
         }
         let chunk_bytes = CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
-        if dest.len() <= chunk_bytes {
+        if destination_region.len() <= chunk_bytes {
             return self
-                .get_via_host_buffer(route, bucket_and_key, dest, options)
+                .get_via_host_buffer(route, bucket_and_key, destination_region, options)
                 .await;
         }
         let head_response = match route {
@@ -341,9 +343,11 @@ impl Client {
                     .await?
             }
         };
-        let pinned_version = PinnedVersion::from_head(head_response, dest.len())?;
+        let pinned_version = PinnedVersion::from_head(head_response, destination_region.len())?;
         for chunk in pinned_version.chunks(chunk_bytes) {
-            let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
+            let destination = destination_region
+                .slice(chunk.clone())
+                .ok_or_else(unexpected_response)?;
             let result = self
                 .get_via_host_buffer(
                     route,
@@ -363,18 +367,31 @@ impl Client {
         &self,
         link: &Arc<Link>,
         bucket_and_key: (&str, &str),
-        (exported_memory, dest): (&Grantable, &DeviceRegion),
+        (exported_memory, destination_region): (&ExportedRegion, &DeviceRegion),
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
-        if dest.len() <= GRANT_BYTES_MAX {
+        if destination_region.len() <= GRANT_BYTES_MAX {
             return self
-                .get_with_grant(link, bucket_and_key, (exported_memory, dest), options)
+                .get_with_grant(
+                    link,
+                    bucket_and_key,
+                    (exported_memory, destination_region),
+                    options,
+                )
                 .await;
         }
-        let pinned_version =
-            PinnedVersion::pin_current(self, link, bucket_and_key, options, dest.len()).await?;
+        let pinned_version = PinnedVersion::pin_current(
+            self,
+            link,
+            bucket_and_key,
+            options,
+            destination_region.len(),
+        )
+        .await?;
         for chunk in pinned_version.chunks(GRANT_BYTES_MAX) {
-            let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
+            let destination = destination_region
+                .slice(chunk.clone())
+                .ok_or_else(unexpected_response)?;
             let result = self
                 .get_with_grant(
                     link,
@@ -395,13 +412,14 @@ impl Client {
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (exported_memory, dest): (&Grantable, &DeviceRegion),
+        (exported_memory, destination_region): (&ExportedRegion, &DeviceRegion),
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
-        let grant =
-            link.core
-                .connection
-                .grant_device_write(exported_memory, dest.range.clone(), GRANT_TTL);
+        let grant = link.core.connection.grant_device_write(
+            exported_memory,
+            destination_region.range.clone(),
+            GRANT_TTL,
+        );
         let Some(grant) = grant_or_copy_fallback(grant)? else {
             return Ok(None);
         };
@@ -415,7 +433,9 @@ impl Client {
         };
         let mut call = link.register_call(grants).await?;
         call.send(object_request(bucket, key, operation)).await?;
-        let reply = call.wait_for_reply(self.response_timeout(dest.len())).await;
+        let reply = call
+            .wait_for_reply(self.response_timeout(destination_region.len()))
+            .await;
         let reply = reply.map_err(|_| Failure::connection_broken(false))?;
         for grant in reply.grants.device_grants {
             grant.revoke().await;
@@ -424,12 +444,15 @@ impl Client {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
         };
-        let (result, digest) = parse_read_response(reply.result?, dest.len(), transport_info)?;
+        let (result, digest) =
+            parse_read_response(reply.result?, destination_region.len(), transport_info)?;
         // The grants are revoked, so the gateway can no longer change the data. Make its writes
         // visible to the GPU, and then verify the digest.
-        self.run_gpu_call(dest, 0, |shared, _| Ok(shared.memory.order_writes()?))
-            .await?;
-        if self.digest_on_gpu(dest, result.bytes).await? == digest {
+        self.run_gpu_call(destination_region, 0, |shared, _| {
+            Ok(shared.memory.order_writes()?)
+        })
+        .await?;
+        if self.digest_on_gpu(destination_region, result.bytes).await? == digest {
             Ok(Some(result))
         } else {
             Err(Failure::not_applied(Error::Corrupt))
@@ -441,17 +464,17 @@ impl Client {
         &self,
         route: &Route<'_>,
         (bucket, key): (&str, &str),
-        dest: &DeviceRegion,
+        destination_region: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let buffer = self.buffer(dest.len()).await?;
+        let buffer = self.buffer(destination_region.len()).await?;
         let (buffer, result) = match route {
             Route::Rdma(link) => self.get_over_rdma(link, bucket, key, buffer, options).await,
             Route::Http(http) => http.get(bucket, key, buffer, options).await,
         };
         let (result, mut buffer) = (result?, buffer.ok_or_else(unexpected_response)?);
         buffer.truncate(result.bytes);
-        self.run_gpu_call(dest, result.bytes, move |shared, offset| {
+        self.run_gpu_call(destination_region, result.bytes, move |shared, offset| {
             shared.memory.write(offset, &buffer)
         })
         .await?;
@@ -488,7 +511,7 @@ impl Client {
         &self,
         link: &Link,
         region: &DeviceRegion,
-    ) -> Result<Option<Grantable>, Failure> {
+    ) -> Result<Option<ExportedRegion>, Failure> {
         if region.len() < ZERO_COPY_BYTES_MIN {
             return Ok(None);
         }
@@ -508,7 +531,7 @@ impl Client {
                     .await?
             }
         };
-        let with_keepalive = |exported_memory: Grantable| match &region.keepalive {
+        let with_keepalive = |exported_memory: ExportedRegion| match &region.keepalive {
             Some(keepalive) => exported_memory.with_keepalive(keepalive.clone()),
             None => exported_memory,
         };

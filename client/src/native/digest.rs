@@ -5,8 +5,8 @@ use crc_fast::CrcAlgorithm;
 use tenfour_types::native::crc64_digest;
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// Number of bytes hashed before yielding to the runtime. Hashing them takes a few milliseconds on
-/// a slow CPU.
+/// Number of bytes hashed before yielding to the runtime. Hashing this much takes a few
+/// milliseconds on a slow CPU.
 const CHUNK_BYTES: usize = 4 << 20;
 
 async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
@@ -22,7 +22,7 @@ async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DigestKind {
     Blake3,
-    /// Used if the gateway offers it.
+    /// Used if the gateway's greeting offers CRC digests.
     Crc64,
 }
 

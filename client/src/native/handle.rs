@@ -1,5 +1,5 @@
-//! Open objects. An [`ObjectHandle`] names one version of an object, as a file descriptor names a
-//! file, and reads any range of it.
+//! Open objects. An [`ObjectHandle`] refers to one version of an object, as a file descriptor
+//! refers to a file, and reads any range of it.
 //!
 //! | [`ReadMode`] | when | a read is |
 //! |---|---|---|
@@ -53,7 +53,7 @@ struct HandleInner {
     binding: RwLock<Option<Arc<Binding>>>,
     /// Held while the object is opened again, so that concurrent reads do that only once.
     reopen_lock: tokio::sync::Mutex<()>,
-    /// Held during a load, since a second one would replace the first one's grants.
+    /// Held during a load, since a concurrent load would replace the first load's grants.
     load_lock: tokio::sync::Mutex<()>,
     /// Whether a load was ever requested, in which case reopening the object loads it again.
     wants_copy: AtomicBool,
@@ -141,8 +141,9 @@ impl ObjectHandle {
         self.inner.validation_failures.load(Ordering::Relaxed)
     }
 
-    /// Has the gateway load the object for one-sided reads. Fails with the code
-    /// `OneSidedUnavailable` and the reason if that is impossible; reads by request still work.
+    /// Asks the gateway to load the object into its memory for one-sided reads. If that is
+    /// impossible, fails with the code `OneSidedUnavailable` and the reason. The handle can then
+    /// still be read, with requests.
     pub async fn load(&self) -> Result<(), Error> {
         self.inner.wants_copy.store(true, Ordering::Relaxed);
         let _guard = self.inner.load_lock.lock().await;
@@ -155,7 +156,8 @@ impl ObjectHandle {
                            verbs.";
             return Err(permanent_error(ONE_SIDED_UNAVAILABLE, message.to_owned()));
         };
-        let (inner, (unmap_signal, withdrawal)) = (&self.inner, tokio::sync::oneshot::channel());
+        let (inner, (unmap_signal, unmap_receiver)) =
+            (&self.inner, tokio::sync::oneshot::channel());
         let copy = LoadedCopy::load(
             &inner.client,
             pin,
@@ -164,10 +166,11 @@ impl ObjectHandle {
             unmap_signal,
         );
         replace_locked(&inner.copy, Some(Arc::new(copy.await?)));
-        // The gateway no longer accounts for a withdrawn copy, so even an idle handle must unmap it.
+        // After the gateway withdraws the copy, it no longer counts that memory as used. Even an
+        // idle handle must therefore unmap the copy.
         let inner = Arc::downgrade(inner);
         tokio::spawn(async move {
-            let _ = withdrawal.await;
+            let _ = unmap_receiver.await;
             if let Some(inner) = inner.upgrade() {
                 let mut copy = inner.copy.write().unwrap_or_else(PoisonError::into_inner);
                 copy.take_if(|copy| copy.is_withdrawn());
@@ -191,7 +194,7 @@ impl ObjectHandle {
         let mut position = offset;
         for chunk in destination[..length].chunks_mut(chunk_bytes) {
             let staging = client.buffer(chunk.len()).await?;
-            let (staging, result) = self.request_into(position, staging).await;
+            let (staging, result) = self.read_by_request(position, staging).await;
             result?;
             chunk.copy_from_slice(&staging.ok_or_else(unexpected_response)?);
             position += chunk.len() as u64;
@@ -200,7 +203,8 @@ impl ObjectHandle {
     }
 
     /// Like [`ObjectHandle::read_at`], for a mapped object, and without awaiting. Returns `None` if
-    /// the read needs `read_at`. A revocation is noticed only while the client's runtime runs.
+    /// the caller must use `read_at` instead. The handle notices revoked access only while the
+    /// client's runtime is running.
     pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         let length = self.clamp_length(offset, destination.len());
         let is_valid = self
@@ -210,7 +214,7 @@ impl ObjectHandle {
     }
 
     /// Like [`ObjectHandle::read_at`], into a buffer that the gateway can write directly. The
-    /// buffer is returned as by [`Client::get_object`].
+    /// buffer is returned in the same way as by [`Client::get_object`].
     pub async fn read_into(
         &self,
         offset: u64,
@@ -218,7 +222,7 @@ impl ObjectHandle {
     ) -> (Option<Buffer>, Result<usize, Error>) {
         match self.read_one_sided(offset, &mut destination).await {
             Some(length) => (Some(destination), Ok(length)),
-            None => self.request_into(offset, destination).await,
+            None => self.read_by_request(offset, destination).await,
         }
     }
 
@@ -247,14 +251,14 @@ impl ObjectHandle {
             };
             match result.and_then(|result| result.check_range(&options)) {
                 Ok(result) => return Ok(result.bytes),
-                Err(failure) => self.recover(&binding, failure, &mut attempts).await?,
+                Err(failure) => self.prepare_retry(&binding, failure, &mut attempts).await?,
             }
         }
     }
 
-    /// Returns a range, shortened to the object's size. If the object is mapped, the result is a
-    /// view of the mapping; otherwise it is a copy. A view stays valid and unchanged for as long as
-    /// it is held, even after the handle has ended.
+    /// Returns the bytes of a range, clamped to the object's size. If the object is mapped, the
+    /// result is a view of the mapping; otherwise it is a copy. A view stays valid and unchanged
+    /// for as long as it is held, even after the handle has ended.
     pub async fn view(&self, range: Range<u64>) -> Result<Bytes, Error> {
         if let Some(view) = self.try_view(range.clone()) {
             return Ok(view);
@@ -305,7 +309,8 @@ impl ObjectHandle {
         is_valid
     }
 
-    /// Returns `None` if the read needs a request.
+    /// Reads from the loaded copy, and returns the length. Returns `None` if the data must be read
+    /// with a request instead.
     async fn read_one_sided(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         // A loop of mapped reads never waits, and would starve the task that receives revocations.
         tokio::task::coop::consume_budget().await;
@@ -326,19 +331,19 @@ impl ObjectHandle {
         let length = self.clamp_length(offset, length) as u64;
         Ok((length > 0).then(|| GetOptions {
             range: native::Range::From(offset, Some(offset + length)),
-            conditions: self.same_version(),
+            conditions: self.same_version_conditions(),
             if_range: None,
         }))
     }
 
-    fn same_version(&self) -> Conditions {
+    fn same_version_conditions(&self) -> Conditions {
         Conditions {
             matches: Some(Tag::OneOf(vec![self.inner.object.etag])),
             ..Conditions::default()
         }
     }
 
-    async fn request_into(
+    async fn read_by_request(
         &self,
         offset: u64,
         mut destination: Buffer,
@@ -372,7 +377,10 @@ impl ObjectHandle {
                 }
                 Err(failure) => failure,
             };
-            match (self.recover(&binding, failure, &mut attempts).await, buffer) {
+            match (
+                self.prepare_retry(&binding, failure, &mut attempts).await,
+                buffer,
+            ) {
                 (Ok(()), Some(buffer)) => destination = buffer,
                 (Ok(()), None) => return (None, Err(Error::Broken)),
                 (Err(error), buffer) => return (buffer, Err(error)),
@@ -381,7 +389,7 @@ impl ObjectHandle {
     }
 
     /// Prepares the next attempt of a failed read, or returns its final error.
-    async fn recover(
+    async fn prepare_retry(
         &self,
         binding: &Arc<Binding>,
         mut failure: Failure,

@@ -36,7 +36,7 @@ type GetFuture<'a> =
 
 /// Chunk size in bytes for reads into memory that the device could not register.
 const CHUNK_BYTES: usize = 512 << 10;
-/// The zero-copy transport.
+/// The only transport that transfers caller-owned memory without a CPU copy.
 const ZERO_COPY_TRANSPORT: &str = "verbs";
 
 /// Counters of transfers with caller-owned memory.

@@ -218,13 +218,13 @@ impl HttpClient {
         // Requesting checksums needs access to the object's encryption key, which may be why the
         // request was rejected. A HEAD error has no body to confirm that, so retry without
         // checksums.
-        let is_rejected = |failure: &Failure| {
+        let may_lack_key_access = |failure: &Failure| {
             matches!(
                 failure.error.code(),
                 Some("AccessDenied" | "InvalidRequest")
             )
         };
-        if response.as_ref().is_err_and(is_rejected) {
+        if response.as_ref().is_err_and(may_lack_key_access) {
             let mut request = http_read_request(Method::HEAD, bucket, key, options)?;
             request
                 .headers

@@ -91,8 +91,8 @@ impl RequestGrants {
     }
 }
 
-/// Withdraws a loaded copy when dropped: when the gateway withdraws the copy, the handle is closed,
-/// or the connection ends.
+/// Marks a loaded copy as withdrawn when dropped. The guard is dropped when the gateway withdraws
+/// the copy, the handle is closed, or the connection ends.
 pub(super) struct CopyGuard {
     pub(super) is_withdrawn: Arc<AtomicBool>,
     /// Dropping this sender wakes the task that unmaps the copy.
@@ -118,9 +118,9 @@ impl From<UnsentRequest> for Failure {
 }
 
 pub(super) struct PendingRequest {
-    /// Sends events to the caller. The channel is unbounded, but the protocol limits what can be
-    /// queued for a request to 4 chunk messages, 16 listing messages, the results of one batch or one
-    /// message for each stripe in a direct read's window, and one response.
+    /// Sends events to the caller. The channel is unbounded, but the protocol limits the queue.
+    /// Besides the final response, a request has at most 4 chunk messages, 16 listing messages, the
+    /// results of one batch, or one message per stripe in a direct read's window.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
@@ -159,7 +159,7 @@ impl LinkCore {
 pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
     pub(super) digest_kind: DigestKind,
-    /// Whether the gateway supports batches, once it has been asked.
+    /// Whether the gateway supports batches. Set by the first probe.
     pub(super) supports_batches: tokio::sync::OnceCell<bool>,
     sealer: tokio::sync::Mutex<Sealer>,
     request_permits: Arc<Semaphore>,
@@ -408,7 +408,7 @@ impl Link {
     }
 
     /// Writes a message, followed by the object's data, to a slot in the gateway. The slot's
-    /// contents are first assembled in `staging`, whose length must equal theirs exactly.
+    /// contents are first assembled in `staging`, which must have exactly their length.
     async fn write_slot(
         &self,
         mut staging: Buffer,

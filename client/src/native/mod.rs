@@ -5,8 +5,8 @@
 //! gateway. That connection carries any number of concurrent calls. The client reconnects when the
 //! connection breaks or is about to expire, or when its gateway shuts down.
 //!
-//! Object data moves by one-sided RDMA operations between the gateway's memory and the client's. On
-//! the client, that is a pool buffer, the caller's own memory ([`Client::adopt`]) or GPU memory
+//! Object data moves by one-sided RDMA operations between the gateway's memory and the client's.
+//! The client's memory is a pool buffer, the caller's own memory ([`Client::adopt`]) or GPU memory
 //! ([`Client::adopt_device`]). [`retry`] explains which calls are retried, and why that is safe.
 //!
 //! ```no_run

@@ -190,7 +190,7 @@ impl CudaArray {
         let strides = optional_item("strides")?
             .map(|strides| strides.extract::<Vec<i64>>())
             .transpose()?;
-        let has_stream = required_item("version")?.extract::<u32>()? >= 3;
+        let has_stream_field = required_item("version")?.extract::<u32>()? >= 3;
         let stream = optional_item("stream")?
             .map(|stream| stream.extract::<u64>())
             .transpose()?;
@@ -198,7 +198,7 @@ impl CudaArray {
             address,
             bytes: element_count(&shape, strides.as_deref(), element_bytes as i64)? * element_bytes,
             is_writable: !is_read_only,
-            producer_stream: if has_stream {
+            producer_stream: if has_stream_field {
                 stream
             } else {
                 Some(DEFAULT_STREAM)

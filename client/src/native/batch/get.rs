@@ -17,23 +17,26 @@ use tenfour_types::native::batch::{
 };
 use tenfour_types::native::{Operation, Refusal, Response, Retry, ToGateway};
 
-/// Size of the buffer for a single request, whose object's size is not known yet.
-const GUESSED_BYTES: usize = 512 << 10;
-/// Number of times that the size of a longer object is looked up, in case it keeps being replaced.
+/// Initial buffer size for reading one item with its own request, when the item's size is not known
+/// yet.
+const GUESSED_ITEM_BYTES: usize = 512 << 10;
+/// Maximum number of size lookups for an item that does not fit in its buffer. More than one is
+/// needed if the object keeps being replaced.
 const SIZE_LOOKUPS_MAX: usize = 3;
 
-/// The state of one call.
+/// The state of one `get_many` call.
 struct BatchReader<'a> {
     client: &'a Client,
     bucket: &'a str,
     items: &'a [GetItem],
-    /// `None` while the gateway may write to it, or if it was lost with a connection.
+    /// The destination. `None` while the gateway may write to it, or if it was not recovered from a
+    /// broken connection.
     buffer: Option<Buffer>,
     /// The end of the data in the buffer.
     filled_bytes: usize,
-    /// The items that are left for single requests.
-    single_items: Vec<usize>,
-    /// An item without a final result has the error of its last attempt.
+    /// Indexes of the items that must be read with one request each.
+    individual_indexes: Vec<usize>,
+    /// The results so far. An item without a final result holds the error of its last attempt.
     output: GotMany,
 }
 
@@ -45,7 +48,8 @@ impl Client {
     /// buffer fails with the code [`BUFFER_TOO_SMALL`]; see [`GotMany::missing_bytes`].
     ///
     /// A missing or denied key fails only its own item. The call itself fails if there are too many
-    /// items, or if no gateway served it. The buffer is returned as by [`Client::get_object`].
+    /// items, or if no gateway could serve the call. The buffer is returned in the same way as by
+    /// [`Client::get_object`].
     pub async fn get_many(
         &self,
         bucket: &str,
@@ -61,7 +65,7 @@ impl Client {
             items,
             buffer: Some(destination),
             filled_bytes: 0,
-            single_items: Vec::new(),
+            individual_indexes: Vec::new(),
             output: GotMany {
                 items: vec![Err(Error::Broken); items.len()],
                 missing_bytes: 0,
@@ -71,16 +75,16 @@ impl Client {
                 },
             },
         };
-        let result = match reader.read_together().await {
-            Ok(()) => reader.read_singly().await,
+        let result = match reader.read_as_batch().await {
+            Ok(()) => reader.read_individually().await,
             Err(error) => Err(error),
         };
         (reader.buffer, result.map(|()| reader.output))
     }
 
-    /// Reads one item into a buffer of its own, of at most `max_bytes`. If the item is longer,
-    /// returns its length instead.
-    async fn get_alone(
+    /// Reads one item into a new buffer of at most `max_bytes`. If the item is longer, returns its
+    /// length as the inner `Err`.
+    async fn get_single_item(
         &self,
         bucket: &str,
         item: &GetItem,
@@ -89,7 +93,7 @@ impl Client {
         let options = item.options();
         let mut lookups_left = SIZE_LOOKUPS_MAX;
         loop {
-            // The caller may hold the whole pool, so do not wait for it.
+            // The caller may hold the whole pool, so do not wait for pool memory.
             let buffer = self.inner.domain.pool().try_lease(buffer_bytes.max(1));
             let buffer =
                 buffer.unwrap_or_else(|| self.adopt_bytes(vec![0; buffer_bytes.max(1)].into()));
@@ -126,16 +130,18 @@ impl BatchReader<'_> {
             .map_or(0, |buffer| buffer.len() - self.filled_bytes)
     }
 
-    /// Requests the items as a batch, and then again those that may be retried.
-    async fn read_together(&mut self) -> Result<(), Error> {
+    /// Requests the items as a batch, and repeats the request for the items that failed with a
+    /// retryable error.
+    async fn read_as_batch(&mut self) -> Result<(), Error> {
         let mut attempts = RetryState::new(self.client, RetrySafety::ReadOnly);
-        // An invalid key might not fit in a message. A single request reports its error.
-        let (mut pending, invalid_items): (Vec<usize>, _) =
+        // An invalid key might not fit in a message. Read such an item with its own request, which
+        // reports the error.
+        let (mut pending_indexes, invalid_key_indexes): (Vec<usize>, _) =
             (0..self.items.len()).partition(|index| self.items[*index].key.len() <= KEY_BYTES_MAX);
-        self.single_items = invalid_items;
+        self.individual_indexes = invalid_key_indexes;
         let mut has_results = false;
-        while !pending.is_empty() {
-            let failure = match self.attempt(&mut pending).await {
+        while !pending_indexes.is_empty() {
+            let failure = match self.attempt_batch(&mut pending_indexes).await {
                 Ok(None) => break,
                 Ok(Some(item_failure)) => {
                     has_results = true;
@@ -150,22 +156,26 @@ impl BatchReader<'_> {
         Ok(())
     }
 
-    /// Leaves in `pending` the items that may be retried, and returns the failure of one of them.
-    async fn attempt(&mut self, pending: &mut Vec<usize>) -> Result<Option<Failure>, Failure> {
+    /// Sends one batch request for the items in `pending_indexes`. Afterwards `pending_indexes` holds the items
+    /// that may be retried, and the result holds the failure of one of those items.
+    async fn attempt_batch(
+        &mut self,
+        pending_indexes: &mut Vec<usize>,
+    ) -> Result<Option<Failure>, Failure> {
         let response = match self.client.route().await? {
             Route::Rdma(link) if self.client.supports_batches(&link).await? => self
-                .request(&link, pending)
+                .request(&link, pending_indexes)
                 .await?
                 .map(|results| (link, results)),
             _ => None,
         };
         let Some((link, results)) = response else {
-            self.single_items.append(pending);
+            self.individual_indexes.append(pending_indexes);
             return Ok(None);
         };
         let (start, mut retryable_failure) = (self.filled_bytes, None);
         let mut oversized_items = Vec::new();
-        for (index, item_result) in std::mem::take(pending).into_iter().zip(results) {
+        for (index, item_result) in std::mem::take(pending_indexes).into_iter().zip(results) {
             let ItemResult {
                 offset_or_size,
                 result,
@@ -183,7 +193,7 @@ impl BatchReader<'_> {
             };
             self.output.items[index] = result.map_err(|failure| {
                 if failure.error.is_retryable() {
-                    pending.push(index);
+                    pending_indexes.push(index);
                     retryable_failure = Some(failure.clone());
                 }
                 failure.error
@@ -195,7 +205,7 @@ impl BatchReader<'_> {
         for (index, bytes) in oversized_items {
             // The item may still fit if the buffer is larger than a grant, or other items failed.
             if bytes <= self.free_bytes() as u64 {
-                self.single_items.push(index);
+                self.individual_indexes.push(index);
             } else {
                 self.reject_oversized(index, bytes);
             }
@@ -207,8 +217,8 @@ impl BatchReader<'_> {
         self.buffer.as_ref().is_some_and(Buffer::is_host)
     }
 
-    /// Sends one request, for which the gateway writes to the free part of the buffer. Returns `None`
-    /// if the RDMA device cannot register the buffer.
+    /// Sends one `GetMany` request, whose destination is the unfilled part of the buffer. Returns
+    /// `None` if the RDMA device cannot register the buffer.
     async fn request(
         &mut self,
         link: &Arc<Link>,
@@ -262,7 +272,9 @@ impl BatchReader<'_> {
         let response_timeout = self.client.response_timeout(granted_bytes);
         let reply = loop {
             match call.next_event(response_timeout).await {
-                Event::ItemResults(more) if results.len() < indexes.len() => results.extend(more),
+                Event::ItemResults(next_results) if results.len() < indexes.len() => {
+                    results.extend(next_results)
+                }
                 Event::Reply(reply) => break reply,
                 Event::Broken(grants) => {
                     self.buffer = grants.into_buffer().await;
@@ -298,10 +310,10 @@ impl BatchReader<'_> {
         );
         let got = verify_read(response, data, served, link.digest_kind).await?;
         let got = got.check_range(&self.items[index].options())?;
-        Ok(self.accept(got, offset))
+        Ok(self.record_item(got, offset))
     }
 
-    fn accept(&mut self, got: Got, offset: usize) -> GotItem {
+    fn record_item(&mut self, got: Got, offset: usize) -> GotItem {
         self.filled_bytes = offset + got.bytes;
         GotItem {
             object: got.object,
@@ -320,16 +332,23 @@ impl BatchReader<'_> {
         }));
     }
 
-    /// Reads the remaining items with a request each, and copies them into the buffer. Long items are
-    /// read one at a time, which bounds the memory for the copies.
-    async fn read_singly(&mut self) -> Result<(), Error> {
+    /// Reads the remaining items with one request each, and copies them into the buffer. Long items
+    /// are read one at a time, which bounds the memory for the copies.
+    async fn read_individually(&mut self) -> Result<(), Error> {
         let (client, bucket, items) = (self.client, self.bucket, self.items);
-        let (outage, guess) = (&Outage::default(), GUESSED_BYTES.min(self.free_bytes()));
+        let (outage, guessed_bytes) = (
+            &Outage::default(),
+            GUESSED_ITEM_BYTES.min(self.free_bytes()),
+        );
         let start_read = |index: usize| async move {
-            let read = Box::pin(client.get_alone(bucket, &items[index], (guess, guess)));
+            let read = Box::pin(client.get_single_item(
+                bucket,
+                &items[index],
+                (guessed_bytes, guessed_bytes),
+            ));
             (index, outage.run(read).await)
         };
-        let mut reads = futures::stream::iter(std::mem::take(&mut self.single_items))
+        let mut reads = futures::stream::iter(std::mem::take(&mut self.individual_indexes))
             .map(start_read)
             .buffered(SINGLE_REQUESTS_MAX);
         while let Some((index, mut result)) = reads.next().await {
@@ -337,7 +356,8 @@ impl BatchReader<'_> {
             if let Ok(Err(bytes)) = result
                 && bytes <= free_bytes as u64
             {
-                let read = client.get_alone(bucket, &items[index], (bytes as usize, free_bytes));
+                let read =
+                    client.get_single_item(bucket, &items[index], (bytes as usize, free_bytes));
                 result = outage.run(Box::pin(read)).await;
             }
             match result {
@@ -349,7 +369,7 @@ impl BatchReader<'_> {
                         client.inner.record_copy(got.bytes);
                     }
                     self.output.served = got.served.clone();
-                    self.output.items[index] = Ok(self.accept(got, offset));
+                    self.output.items[index] = Ok(self.record_item(got, offset));
                 }
                 Ok(Ok((_, got))) => self.reject_oversized(index, got.bytes as u64),
                 Ok(Err(bytes)) => self.reject_oversized(index, bytes),

@@ -1,8 +1,8 @@
 //! Batches: many objects of one bucket in one call, with a result for each.
 //!
-//! A batch is not a transaction or a snapshot. Each key is authorized, audited and linearizable by
-//! itself, and is retried as a single call would be. Over HTTP, and with gateways that predate
-//! batches, the same calls send one request per key.
+//! A batch is not a transaction or a snapshot. Each key is authorized and audited separately, is
+//! linearizable on its own, and is retried like a single-object call. Over HTTP, and with gateways
+//! that predate batches, the same calls send one request per key.
 
 mod get;
 mod put;
@@ -20,7 +20,7 @@ use tenfour_types::native::{ObjectInfo, Operation, Range, Read, Response};
 
 pub use tenfour_types::native::batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL};
 
-/// Number of single requests in flight when a batch cannot be sent as such.
+/// Maximum number of requests in flight when a batch's items are sent individually.
 const SINGLE_REQUESTS_MAX: usize = 16;
 
 /// An object, or a range of one, for [`Client::get_many`](super::Client::get_many).
@@ -34,7 +34,7 @@ pub struct GetItem {
 }
 
 impl GetItem {
-    /// Names a whole object.
+    /// Creates an item that reads a whole object.
     pub fn new(key: impl Into<String>) -> Self {
         Self {
             key: key.into(),
@@ -122,7 +122,8 @@ fn check_item_count(count: usize) -> Result<(), Error> {
 }
 
 impl Client {
-    /// Returns whether the link's gateway supports batches. Asks it on first use.
+    /// Returns whether the link's gateway supports batches. The first call probes the gateway, and
+    /// the result is cached.
     async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, Failure> {
         let probe = || async {
             let request = object_request(PROBE_RESOURCE, "", Operation::Head(Read::default()));
@@ -137,8 +138,8 @@ impl Client {
     }
 }
 
-/// Remembers that a single request of a batch gave up on reaching a gateway. The items that have not
-/// started then fail at once, instead of each retrying for as long again.
+/// Records that one item's request ran out of retries without reaching a gateway. The batch's items
+/// that have not started then fail at once, instead of each waiting for its own retry timeout.
 #[derive(Default)]
 struct Outage(OnceLock<Error>);
 

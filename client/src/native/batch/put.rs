@@ -1,4 +1,5 @@
-//! Stores a batch. Small objects are sent together; large ones, and any retries, as single PUTs.
+//! Stores a batch. Small objects are sent together. Large objects and all retries are sent as
+//! single PUTs.
 
 use super::{Outage, PutItem, SINGLE_REQUESTS_MAX, check_item_count};
 use crate::native::config::PutDestination;
@@ -20,10 +21,11 @@ use tenfour_types::native::{Operation, Response, ToGateway, TransferMode};
 
 /// Larger objects get stripes of their own, so sending them together gains nothing.
 const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
-/// Maximum encoded size of the items of one request. Any two consecutive messages together hold more
-/// than one can.
-const ITEM_BYTES_MAX: usize = (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
-/// Number of `PutMany` requests in flight for one call.
+/// Maximum encoded size of the items of one request. The limit allows for half-full messages:
+/// `split_into_messages` guarantees only that two consecutive messages together exceed the capacity
+/// of one.
+const REQUEST_ITEM_BYTES_MAX: usize = (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
+/// Maximum number of `PutMany` requests in flight for one call.
 const REQUESTS_MAX: usize = 4;
 
 type AttemptResult = Result<Stored, Failure>;
@@ -41,50 +43,51 @@ impl Client {
     /// Stores up to 1,024 objects of any size in one bucket, and returns a result for each, in order.
     /// Objects of up to 256 KiB are sent together, and share stripes.
     ///
-    /// Each object is committed by itself, with its own precondition, and is retried like a
-    /// [`Client::put_object`]. The objects are stored concurrently: of two items with the same key,
-    /// either may be the last. If the call itself fails, nothing was sent.
+    /// Each object is committed separately, with its own precondition, and is retried like a
+    /// [`Client::put_object`]. The objects are stored concurrently: if two items have the same key,
+    /// either may overwrite the other. If the call itself fails, nothing was sent.
     pub async fn put_many(
         &self,
         bucket: &str,
         items: &[PutItem],
     ) -> Result<Vec<Result<Stored, Error>>, Error> {
         check_item_count(items.len())?;
-        let find_link = |route| async move {
+        let find_batch_link = |route| async move {
             Ok(match route {
                 Route::Rdma(link) if self.supports_batches(&link).await? => Some(link),
                 _ => None,
             })
         };
         let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
-        let mut first_attempts: Vec<Option<AttemptResult>> = vec![None; items.len()];
-        if let Some(link) = self.with_retries(&mut attempts, find_link).await? {
+        let mut batch_results: Vec<Option<AttemptResult>> = vec![None; items.len()];
+        if let Some(link) = self.with_retries(&mut attempts, find_batch_link).await? {
             let link = &link;
             let requests = plan_requests(link, bucket, items).await;
-            let send = |request: RequestItems| self.put_together(link, bucket, items, request);
+            let send = |request: RequestItems| self.put_as_batch(link, bucket, items, request);
             let mut responses = futures::stream::iter(requests)
                 .map(send)
                 .buffer_unordered(REQUESTS_MAX);
             while let Some(results) = responses.next().await {
                 for (index, result) in results {
-                    first_attempts[index] = Some(result);
+                    batch_results[index] = Some(result);
                 }
             }
         }
         let outage = &Outage::default();
-        let finish = |(index, first_attempt): (usize, Option<AttemptResult>)| async move {
-            let result = match first_attempt.transpose() {
+        let finish_item = |(index, batch_result): (usize, Option<AttemptResult>)| async move {
+            let result = match batch_result.transpose() {
                 Ok(Some(stored)) => Ok(stored),
-                unfinished => {
-                    let put = self.put_alone(bucket, &items[index], unfinished.err(), outage);
+                failed_or_unsent => {
+                    let put =
+                        self.put_single_item(bucket, &items[index], failed_or_unsent.err(), outage);
                     Box::pin(put).await
                 }
             };
             (index, result)
         };
         let mut results = vec![Err(Error::Broken); items.len()];
-        let mut puts = futures::stream::iter(first_attempts.into_iter().enumerate())
-            .map(finish)
+        let mut puts = futures::stream::iter(batch_results.into_iter().enumerate())
+            .map(finish_item)
             .buffer_unordered(SINGLE_REQUESTS_MAX);
         while let Some((index, result)) = puts.next().await {
             results[index] = result;
@@ -92,8 +95,9 @@ impl Client {
         Ok(results)
     }
 
-    /// Stores an item with single PUTs, if the failure of its batch allows a retry.
-    async fn put_alone(
+    /// Stores an item with its own PUT. If the item already failed in a batch (`batch_failure`), it
+    /// is sent again only if that failure allows a retry.
+    async fn put_single_item(
         &self,
         bucket: &str,
         item: &PutItem,
@@ -114,9 +118,9 @@ impl Client {
         }
     }
 
-    /// Sends one request, and returns the results by item index. Returns none if the pool has no
-    /// space for the bodies.
-    async fn put_together(
+    /// Sends one request, and returns the results by item index. Returns no results if the pool has
+    /// no space for the bodies.
+    async fn put_as_batch(
         &self,
         link: &Arc<Link>,
         bucket: &str,
@@ -180,7 +184,9 @@ impl Client {
                     let write_result = call.write_chunk(bodies.freeze(), remote, chunk).await;
                     write_result.map_err(|_| Failure::connection_broken(true))?;
                 }
-                Event::ItemResults(more) if results.len() < count => results.extend(more),
+                Event::ItemResults(next_results) if results.len() < count => {
+                    results.extend(next_results)
+                }
                 Event::Reply(reply) => break reply,
                 Event::Broken(_) => return Err(Failure::connection_broken(bodies.is_none())),
                 _ => return Err(protocol_failure()),
@@ -239,7 +245,7 @@ async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<Requ
             continue;
         }
         if request.body_bytes + body_bytes > PUT_MANY_BYTES_MAX
-            || request.item_bytes + item_bytes > ITEM_BYTES_MAX
+            || request.item_bytes + item_bytes > REQUEST_ITEM_BYTES_MAX
         {
             requests.push(std::mem::take(&mut request));
         }

@@ -23,7 +23,7 @@ pub(super) struct ChunkedBuffer {
     parts: BufferParts,
     /// The range of the buffer that receives the data.
     range: Range<usize>,
-    /// By offset in the range.
+    /// The chunks that are currently granted, keyed by their offset within `range`.
     granted_chunks: BTreeMap<u64, GrantedChunk>,
     verified_bytes: usize,
     verified_end: u64,
@@ -83,7 +83,8 @@ impl ChunkedBuffer {
         (end <= self.range.end).then(|| self.parts.take(start..end))?
     }
 
-    /// Revokes the grants of the adjacent chunks from `offset` on, and verifies their bytes.
+    /// Revokes the grants of consecutive chunks starting at `offset`, one per digest, and verifies
+    /// their bytes.
     pub(super) async fn verify(
         &mut self,
         mut offset: u64,
@@ -96,7 +97,7 @@ impl ChunkedBuffer {
             let GrantedChunk { grant, node } = granted_chunk.ok_or_else(unexpected_response)?;
             let data = grant.seal().await;
             if link.digest_kind.digest(&data).await != digest {
-                // The retry then gets this node's chunks from the gateway.
+                // Avoid this node for a while, so that the retry gets its chunks from the gateway.
                 node.into_iter().for_each(|node| nodes.back_off(node));
                 return Err(Failure::not_applied(Error::Corrupt));
             }
@@ -107,13 +108,13 @@ impl ChunkedBuffer {
         Ok(())
     }
 
-    /// Returns the length of the verified data, unless it has gaps.
+    /// Returns the length of the verified data, or `None` if that data has gaps.
     pub(super) fn verified_prefix(&self) -> Option<usize> {
         (self.verified_bytes as u64 == self.verified_end).then_some(self.verified_bytes)
     }
 
-    /// Starts revoking the nodes' grants. The gateway's stay valid, because revoking one that is in
-    /// use would fail every call on that connection.
+    /// Starts revoking the nodes' grants. The gateway's grants stay valid, because revoking a grant
+    /// that is in use would fail every call on that connection.
     pub(super) fn revoke_node_grants(&mut self) {
         self.granted_chunks.retain(|_, chunk| chunk.node.is_none());
     }

@@ -2,11 +2,12 @@
 //!
 //! Every read starts with a grant of the whole range to the gateway. If the gateway chooses a
 //! direct read, it does not use that grant. It assigns chunks of the range to nodes instead, and
-//! the client grants each node its chunks (`chunks`) over a connection of its own (`node_links`).
+//! the client grants each node its chunks (`chunks`) over a separate connection to that node
+//! (`node_links`).
 //!
-//! Invariant: when a read returns, also after a timeout, all its grants are revoked. When its
-//! future is dropped, the nodes' grants are revoked at once, and the gateway's once it has
-//! responded. The memory is released only after both.
+//! Invariant: when a read returns, even after a timeout, all its grants are revoked. If the read's
+//! future is dropped, the nodes' grants are revoked at once, and the gateway's grants are revoked
+//! once the gateway has responded. The memory is released only after all grants are revoked.
 
 mod chunks;
 
@@ -34,7 +35,8 @@ pub(super) struct ReadResponse {
 pub(super) struct Verifier(Option<usize>);
 
 impl Verifier {
-    /// `data` and `digest` are what the response describes.
+    /// Verifies `data`, the bytes that the response reports as read. `digest` is the response's
+    /// digest.
     pub(super) async fn verify(
         self,
         link: &Link,
@@ -92,7 +94,7 @@ pub(super) async fn read(
         range,
         response_timeout,
         buffer: None,
-        owes_grants: false,
+        is_gateway_awaiting_grants: false,
         failure: None,
     };
     let mut guard = CancelOnDrop(Some(Box::new(direct_read)));
@@ -108,7 +110,7 @@ pub(super) async fn read(
     (buffer, failure.map_or(result, Err))
 }
 
-/// Revokes a finished read's grants.
+/// Revokes a finished read's grants, and returns its buffer and result.
 async fn finish(
     link: &Link,
     reply: Result<Reply, RequestGrants>,
@@ -152,7 +154,7 @@ struct DirectRead {
     /// Set once the gateway has assigned chunks.
     buffer: Option<ChunkedBuffer>,
     /// Whether the gateway is waiting for the response to an `Assign`.
-    owes_grants: bool,
+    is_gateway_awaiting_grants: bool,
     /// Once this is set, the read only waits for the gateway to stop.
     failure: Option<Failure>,
 }
@@ -162,7 +164,7 @@ impl DirectRead {
     /// the connection dies first.
     async fn run(&mut self) -> Result<Reply, RequestGrants> {
         loop {
-            if self.owes_grants {
+            if self.is_gateway_awaiting_grants {
                 // A response without grants cancels the read.
                 self.send_grants(Vec::new()).await;
             }
@@ -178,7 +180,7 @@ impl DirectRead {
     }
 
     async fn on_assigned(&mut self, chunks: Vec<Chunk>) -> Result<(), Failure> {
-        self.owes_grants = true;
+        self.is_gateway_awaiting_grants = true;
         if self.failure.is_some() {
             return Ok(());
         }
@@ -186,7 +188,7 @@ impl DirectRead {
             let buffer = grant.seal().await.into_buffer();
             self.buffer = Some(ChunkedBuffer::new(buffer, self.range.clone()));
         }
-        // Without a buffer, the request has already ended, and the next event says why.
+        // If there is no buffer, the request has already ended. The next event reports why.
         let Some(buffer) = &mut self.buffer else {
             return Ok(());
         };
@@ -217,7 +219,7 @@ impl DirectRead {
             .call
             .send_followup(&ToGateway::Grants { id, grants })
             .await;
-        self.owes_grants = false;
+        self.is_gateway_awaiting_grants = false;
     }
 }
 

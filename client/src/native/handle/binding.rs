@@ -1,4 +1,5 @@
-//! Ties a handle to the gateway session that pins its version, or to no session.
+//! A handle's binding: either the gateway session that pins the handle's version, or no session if
+//! the gateway cannot pin versions.
 
 use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{Link, RequestGrants};
@@ -16,9 +17,10 @@ use tenfour_types::native::{
 pub(super) enum Binding {
     Pinned(SessionPin),
     Unpinned {
-        /// The bucket, with a version selector if the version has to be named.
+        /// The bucket, with a version selector if the object was opened by version id.
         resource: String,
-        /// Whether the object was opened over HTTP, as opposed to at an older gateway.
+        /// Whether the object was opened over HTTP, rather than over RDMA on a gateway that is too
+        /// old to support handles.
         is_http: bool,
     },
 }
@@ -32,7 +34,8 @@ pub(super) struct SessionPin {
     key: String,
     pub(super) is_closed: AtomicBool,
     close_timeout: Duration,
-    /// The pin may be dropped on a thread outside the runtime.
+    /// Used to spawn the close request, because the pin may be dropped on a thread outside the
+    /// runtime.
     runtime: tokio::runtime::Handle,
 }
 
@@ -63,12 +66,15 @@ impl Binding {
             let (head, is_http) = match route {
                 Route::Http(http) => (http.head(resource, key, options).await?, true),
                 Route::Rdma(link) => {
-                    let selected = VersionSelector::Open(version).append_to(bucket);
-                    let request = object_request(&selected, key, Operation::Head(options.into()));
-                    // The task outlives a cancelled call, and then closes the handle that it gets.
+                    let open_resource = VersionSelector::Open(version).append_to(bucket);
+                    let request =
+                        object_request(&open_resource, key, Operation::Head(options.into()));
+                    // Open in a separate task. If the call is cancelled, the task still receives
+                    // the handle and closes it.
                     let pin = SessionPin::open(client.clone(), link.clone(), request);
                     match tokio::spawn(pin).await.map_err(|_| Error::Broken)? {
-                        Err(failure) if is_unsupported_by_gateway(&selected, &failure.error) => {}
+                        Err(failure)
+                            if is_unsupported_by_gateway(&open_resource, &failure.error) => {}
                         result => return result.map(|(pin, object)| (Self::Pinned(pin), object)),
                     }
                     let head = client.head_over_rdma(&link, resource, key, options);
@@ -165,7 +171,7 @@ impl SessionPin {
         let response = self.send(HandleOperation::Close, self.close_timeout);
         Some(self.runtime.spawn(async move {
             if let Err(Failure { error, .. }) = response.await {
-                tracing::debug!(%error, "failed to close a handle; it ends with its session");
+                tracing::debug!(%error, "failed to close an object handle; the gateway will release it when the session ends");
             }
         }))
     }

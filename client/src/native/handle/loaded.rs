@@ -1,6 +1,6 @@
 //! One-sided reads of the copy of an object that a gateway has loaded into its memory.
 //!
-//! Every read is checked against the copy's block table. A copy that fails a read is not used
+//! Every read is checked against the copy's block table. A copy that fails this check is not used
 //! again.
 
 use super::binding::SessionPin;
@@ -38,7 +38,7 @@ enum Source {
     Granted(Arc<LinkCore>, Vec<Remote>),
 }
 
-fn unavailable(reason: impl std::fmt::Display) -> Error {
+fn unavailable_error(reason: impl std::fmt::Display) -> Error {
     let message = format!("The object cannot be read one-sidedly: {reason}.");
     permanent_error(ONE_SIDED_UNAVAILABLE, message)
 }
@@ -54,9 +54,12 @@ impl LoadedCopy {
         let link: &Link = &pin.link;
         let connection = &link.core.connection;
         if connection.provider() == Provider::Tcp && !options.emulates_one_sided {
-            return Err(unavailable("the connection uses tcp, not shm or verbs"));
+            return Err(unavailable_error(
+                "the connection uses tcp, not shm or verbs",
+            ));
         }
-        // Register first, so that a withdrawal that follows the response is not missed.
+        // Register the copy before sending the request, so that a `Withdrawn` message right after
+        // the response is not missed.
         let is_withdrawn = Arc::new(AtomicBool::new(false));
         {
             let mut state = link.core.state();
@@ -78,7 +81,7 @@ impl LoadedCopy {
         let (source, entries) = match access {
             CopyAccess::Mapped { token, bytes } => {
                 let mapping = connection.map_export(token, bytes as usize).await;
-                let mut data = mapping.map_err(unavailable)?;
+                let mut data = mapping.map_err(unavailable_error)?;
                 if kind != TableKind::Crc64 || data.len() < size + table_bytes {
                     return Err(unexpected_response().into());
                 }
@@ -134,7 +137,7 @@ impl LoadedCopy {
         }
     }
 
-    fn withdraw_unless(&self, is_valid: bool) -> bool {
+    fn withdraw_if_invalid(&self, is_valid: bool) -> bool {
         if !is_valid {
             self.is_withdrawn.store(true, Ordering::Release);
         }
@@ -155,7 +158,7 @@ impl LoadedCopy {
             check.update(chunk);
         }
         check.update(&data[range.end..blocks.end]);
-        Some(self.withdraw_unless(check.matches()))
+        Some(self.withdraw_if_invalid(check.matches()))
     }
 
     /// Returns a range within the object and whether it is valid, or `None` if the copy is not
@@ -165,11 +168,11 @@ impl LoadedCopy {
         let range = range.start as usize..range.end as usize;
         let blocks = self.table.covering_blocks(range.clone());
         let is_valid = self.table.verify(blocks.start, &data[blocks]);
-        Some((data.slice(range), self.withdraw_unless(is_valid)))
+        Some((data.slice(range), self.withdraw_if_invalid(is_valid)))
     }
 
-    /// Reads a range within the object by READs. Returns whether the data is valid, or `None` if
-    /// it could not be read.
+    /// Reads a range within the object with RDMA READs. Returns whether the data is valid, or
+    /// `None` if it could not be read.
     pub(super) async fn read_remote(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
         let Source::Granted(link, grants) = &self.source else {
             return None;
@@ -183,15 +186,21 @@ impl LoadedCopy {
             destination[start - range.start..end - range.start]
                 .copy_from_slice(&chunk[start - position..end - position]);
         };
-        let reads = (&link.connection, &*self.is_withdrawn);
-        read_grants(reads, grants, blocks, verify_and_copy).await?;
-        Some(self.withdraw_unless(is_valid))
+        let connection_and_withdrawn_flag = (&link.connection, &*self.is_withdrawn);
+        read_grants(
+            connection_and_withdrawn_flag,
+            grants,
+            blocks,
+            verify_and_copy,
+        )
+        .await?;
+        Some(self.withdraw_if_invalid(is_valid))
     }
 }
 
-/// READs `range` of the memory that `grants` cover, and passes each chunk with its offset to
-/// `consume`, in order. Posts nothing after a withdrawal: the gateway is about to revoke the grants,
-/// and a rejected READ would break the connection.
+/// Reads `range` of the memory that `grants` cover with RDMA READs, and passes each chunk with its
+/// offset to `consume`, in order. Posts no READ after the copy is withdrawn: the gateway is about
+/// to revoke the grants, and a rejected READ would break the connection.
 async fn read_grants(
     (connection, is_withdrawn): (&Connection, &AtomicBool),
     grants: &[Remote],
@@ -206,7 +215,7 @@ async fn read_grants(
             let length = (range.end - position)
                 .min(GRANT_BYTES - offset_in_grant)
                 .min(READ_BYTES_MAX.min(pool.capacity_bytes()));
-            // Waiting for memory while holding some could deadlock with other reads.
+            // Waiting for memory while holding buffers could deadlock with other reads.
             let buffer = match pool.try_lease(length) {
                 Some(buffer) => buffer,
                 None if reads.is_empty() => pool.lease(length).await.ok()?,

@@ -9,8 +9,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use tenfour_types::native::{self, Conditions, Entry};
 use tokio::task::JoinSet;
 
-/// Number of objects that one call opens at a time. It leaves half of a connection's requests to
-/// other calls.
+/// Maximum number of objects that one call opens concurrently. This leaves half of a connection's
+/// request limit for other calls.
 const CONCURRENT_OPENS: usize = native::REQUESTS_MAX / 2;
 
 /// Options for opening objects.
@@ -19,18 +19,19 @@ pub struct OpenOptions {
     /// The id of the version to open; the current version by default. Only for [`Client::open`].
     pub version: Option<String>,
     /// Whether the gateway loads the object into its memory for one-sided reads. The call then
-    /// returns once the object is loaded. Where that is impossible, reads use requests:
-    /// [`ObjectHandle::mode`] shows which applies, and [`ObjectHandle::load`] gives the reason.
+    /// returns once the object is loaded. If loading is impossible, reads use requests instead.
+    /// [`ObjectHandle::mode`] shows how reads are served, and [`ObjectHandle::load`] reports why
+    /// loading failed.
     pub one_sided: bool,
-    /// Uses READs over `tcp` too, where the gateway's CPU emulates them. This runs the code for
-    /// `verbs` without an RDMA device.
+    /// Uses RDMA READs over `tcp` too, where the gateway's CPU emulates them. This lets tests run
+    /// the `verbs` code path without an RDMA device.
     #[doc(hidden)]
     pub emulates_one_sided: bool,
 }
 
 impl Client {
     /// Opens an object. The handle keeps reading this version after an overwrite or a delete, until
-    /// it is closed, its connection ends, or the user loses the right to read the object.
+    /// it is closed, its connection ends, or the user loses permission to read the object.
     pub async fn open(
         &self,
         bucket: &str,
@@ -83,14 +84,16 @@ impl Client {
             }
             match tasks.join_next().await {
                 Some(Ok((index, result))) => results[index] = result,
-                Some(Err(error)) => tracing::error!(%error, "a task that opens an object failed"),
+                Some(Err(error)) => {
+                    tracing::error!(%error, "failed to open an object: its task panicked or was cancelled")
+                }
                 None => return results,
             }
         }
     }
 
     /// Opens all objects whose keys start with `prefix`, in key order. Skips objects that are
-    /// deleted between the listing and their opening; any other failure closes all the handles.
+    /// deleted after they are listed. Any other failure closes all the handles and fails the call.
     pub async fn open_prefix(
         &self,
         bucket: &str,
@@ -135,17 +138,18 @@ fn reject_version(options: &OpenOptions) -> Result<(), Error> {
 }
 
 impl ObjectHandle {
-    /// The future is boxed because loading may reopen the object, which loads it again.
+    /// Loads the object, and only logs a failure. The future is boxed because loading may reopen
+    /// the object, which loads it again.
     fn load_if_possible(self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             if let Err(error) = self.load().await {
-                tracing::debug!(%error, key = self.key(), "reading an open object by requests");
+                tracing::debug!(%error, key = self.key(), "failed to load an open object for one-sided reads; reading it with requests instead");
             }
         })
     }
 
     /// Replaces `failed_binding`, unless another read has already done so. The gateway authorizes
-    /// this like any other open.
+    /// the reopening like any other open.
     pub(super) async fn reopen(&self, failed_binding: &Arc<Binding>) -> Result<(), Error> {
         let inner = &*self.inner;
         let _guard = inner.reopen_lock.lock().await;
@@ -154,8 +158,16 @@ impl ObjectHandle {
         }
         replace_locked(&inner.copy, None);
         let object = (self.bucket(), self.key());
-        let open = |version| Binding::open(&inner.client, object, version, self.same_version());
-        // Name the version only if necessary, since that needs `s3:GetObjectVersion`.
+        let open = |version| {
+            Binding::open(
+                &inner.client,
+                object,
+                version,
+                self.same_version_conditions(),
+            )
+        };
+        // Send the version id only if necessary, since opening by version id needs
+        // `s3:GetObjectVersion`.
         let mut result = open(inner.options.version.as_deref()).await;
         if result.as_ref().is_err_and(is_version_gone)
             && inner.options.version.is_none()
@@ -165,8 +177,9 @@ impl ObjectHandle {
         }
         let (binding, _) = result.map_err(|error| self.translate_missing_version(error))?;
         let stored_binding = inner.binding.write();
-        if let Some(stored) = &mut *stored_binding.unwrap_or_else(PoisonError::into_inner) {
-            *stored = Arc::new(binding);
+        if let Some(current_binding) = &mut *stored_binding.unwrap_or_else(PoisonError::into_inner)
+        {
+            *current_binding = Arc::new(binding);
         }
         if inner.wants_copy.load(Ordering::Relaxed) {
             tokio::spawn(self.clone().load_if_possible());

@@ -208,10 +208,11 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
         None => ((0, content_length), content_length),
         Some(text) => parse_content_range(text).ok_or_else(unexpected_response)?,
     };
-    let is_reported = |name: &str| is_stored_header(name) || VERSION_HEADERS.contains(&name);
+    let is_returned_to_caller =
+        |name: &str| is_stored_header(name) || VERSION_HEADERS.contains(&name);
     let stored_headers = headers
         .iter()
-        .filter(|(name, _)| is_reported(name.as_str()));
+        .filter(|(name, _)| is_returned_to_caller(name.as_str()));
     let decode_value = |value: &[u8]| {
         decode_rfc2047(value).unwrap_or_else(|| String::from_utf8_lossy(value).into_owned())
     };

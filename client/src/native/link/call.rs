@@ -93,8 +93,8 @@ impl Call {
         }
     }
 
-    /// Takes the write grant out of a pending request, once the gateway has said that it will not
-    /// use it.
+    /// Takes the write grant out of a pending request, once the gateway has switched to a direct
+    /// read and so will not use that grant.
     pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
         let mut state = self.link.core.state();
         state.pending.get_mut(&self.id)?.grants.write_grant.take()

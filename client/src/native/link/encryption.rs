@@ -17,7 +17,7 @@ pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting
 }
 
 /// Returns the connection's properties that both sides include in their login proofs. Fails if it
-/// detects a downgrade to plain text.
+/// detects a downgrade to plaintext.
 pub(super) fn transport_binding(
     connection: &Connection,
     peer_greeting: &Greeting,
