@@ -12,7 +12,7 @@ use super::destination::{Lookup, Target};
 use super::failure::Failure;
 use super::source::Source;
 use super::upload::{Upload, VERSION_ID_HEADER};
-use crate::client::{Method, ObjectHead};
+use crate::client::{ListedVersion, Method, ObjectHead};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::replication::{TaskChange, TaskView};
 use tenfour_ops::attributes::join;
@@ -70,7 +70,7 @@ impl Transfer<'_> {
     async fn replicate(&self) -> Result<Option<String>, Failure> {
         let (task, original) = (&self.view.task, self.read_original().await?);
         let known_id = if self.target.keeps_identity() {
-            Some(task.version.to_marker())
+            Some(self.id_at_tenfour(&original).await?)
         } else {
             self.view.replica_id.clone()
         };
@@ -88,6 +88,7 @@ impl Transfer<'_> {
             if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
                 && attempt.previous_id.as_ref() != Some(&newest.version_id)
                 && (newest.is_marker, newest.size) == (is_marker, task.size)
+                && !self.has_other_data(newest, &original).await?
                 && self.update_existing(&newest.version_id, &original).await?
             {
                 return Ok(Some(newest.version_id.clone()));
@@ -111,6 +112,52 @@ impl Transfer<'_> {
             _ => {}
         }
         Ok(replica_id)
+    }
+
+    /// Returns the id to look up at another tenfour. The plain id also finds the version from which
+    /// this one was imported. But `null` may be another version, which only its position tells apart.
+    async fn id_at_tenfour(&self, original: &Original) -> Result<String, Failure> {
+        let id = self.view.task.version;
+        if !id.is_null() {
+            return Ok(id.to_string());
+        }
+        match (self.target.look_up(self.key(), "null").await?, original) {
+            (Lookup::Object(response), Original::Object { manifest, .. })
+                if ObjectHead::parse(&response)?.etag == Some(manifest.etag) =>
+            {
+                Ok(id.to_string())
+            }
+            _ => Ok(id.to_marker()),
+        }
+    }
+
+    /// Whether checksums show that a version at another store is not this one's replica. Another
+    /// version of the same size may have arrived there since the last attempt.
+    async fn has_other_data(
+        &self,
+        candidate: &ListedVersion,
+        original: &Original,
+    ) -> Result<bool, Failure> {
+        let Original::Object { manifest, .. } = original else {
+            return Ok(false);
+        };
+        if candidate.etag == Some(manifest.etag) || manifest.checksums.is_empty() {
+            return Ok(false);
+        }
+        let request = self
+            .target
+            .request(Method::HEAD, self.key())
+            .query("versionId", &candidate.version_id)
+            .header("x-amz-checksum-mode", "ENABLED");
+        let response = request.send().await?;
+        let checksums = ObjectHead::parse(&response)?.checksums;
+        let has_match = checksums.iter().any(|theirs| {
+            manifest
+                .checksums
+                .iter()
+                .any(|ours| ours.value == theirs.value)
+        });
+        Ok(!checksums.is_empty() && !has_match)
     }
 
     async fn read_original(&self) -> Result<Original, Failure> {
