@@ -10,6 +10,7 @@ use serde::Serialize;
 use tenfour_metadata_client::api::ObjectView;
 use tenfour_metadata_client::api::index::{VersionListEntry, VersionsRequest};
 use tenfour_ops::OpError;
+use tenfour_ops::headers::is_stored;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Headers, ObjectKey, VersionRef};
@@ -215,6 +216,8 @@ impl Import {
             local_digest.update(&chunk.map_err(OpError::from)?);
         }
         let sorted = |Headers(mut headers): Headers| {
+            // The replication status is not part of the object's metadata.
+            headers.retain(|(name, _)| is_stored(name));
             headers.sort_unstable();
             headers
         };
