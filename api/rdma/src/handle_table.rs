@@ -94,6 +94,10 @@ impl HandleTable {
         ids
     }
 
+    pub(super) fn last_id(&self) -> u64 {
+        self.state.lock().last_id
+    }
+
     /// Returns up to `limit` handles with ids above `after_id`, in order.
     pub(super) fn page(&self, after_id: u64, limit: usize) -> Vec<(u64, Arc<PinnedVersion>)> {
         let state = self.state.lock();

@@ -239,15 +239,19 @@ impl SessionContext {
     }
 
     async fn review_periodically(self: &Arc<Self>) {
-        let (backend, mut cursor) = (&*self.shared.backend, 0);
+        let (backend, mut cursor, mut round_end_id) = (&*self.shared.backend, 0, 0);
         loop {
             self.handles.wait_until_not_empty().await;
             sleep(REVIEW_INTERVAL).await;
             self.notify_withdrawn(self.handles.release_evicted_copies());
+            // A round ends with the handles that were open at its start. Otherwise a client that
+            // keeps opening objects would keep its older handles from being reviewed again.
+            if cursor == 0 {
+                round_end_id = self.handles.last_id();
+            }
             let page = self.handles.page(cursor, HANDLES_PER_REVIEW_PAGE);
-            cursor = page
-                .get(HANDLES_PER_REVIEW_PAGE - 1)
-                .map_or(0, |(id, _)| *id);
+            let page_end_id = page.get(HANDLES_PER_REVIEW_PAGE - 1).map(|(id, _)| *id);
+            cursor = page_end_id.filter(|id| *id < round_end_id).unwrap_or(0);
             let mut lookups = FuturesUnordered::new();
             let look_up_all = async {
                 for (_, version) in &page {
