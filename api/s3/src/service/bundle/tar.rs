@@ -21,11 +21,12 @@ const TYPE_PAX_HEADER: u8 = b'x';
 
 /// Returns the member name for `key`, which is normally the key itself. An unsafe key is
 /// percent-encoded into one file name in `ESCAPED_DIRECTORY`. A key is unsafe if it starts or ends
-/// with `/`, starts with `RESERVED_PREFIX`, has a `.` or `..` segment, or contains a backslash or a
-/// control character.
+/// with `/`, starts with `RESERVED_PREFIX`, has an empty, `.` or `..` segment, or contains a
+/// backslash or a control character.
 pub(super) fn member_name(key: &str) -> Cow<'_, str> {
     let is_unsafe = key.starts_with('/')
         || key.ends_with('/')
+        || key.contains("//")
         || key.starts_with(RESERVED_PREFIX)
         || key.split('/').any(|segment| matches!(segment, "." | ".."))
         || key.contains(|character: char| character == '\\' || character.is_control());
@@ -110,13 +111,14 @@ mod tests {
 
     #[test]
     fn unsafe_keys_become_single_file_names() {
-        for key in ["a/b.jpg", "..a/b..", "größe 1", "a//b"] {
+        for key in ["a/b.jpg", "..a/b..", "größe 1"] {
             assert_eq!(member_name(key), key);
         }
         for (key, name) in [
             ("../a", "%2E%2E%2Fa"),
             ("/a", "%2Fa"),
             ("a/", "a%2F"),
+            ("a//b", "a%2F%2Fb"),
             ("a\\b\n", "a%5Cb%0A"),
             (ERRORS_MEMBER, "__bundle_errors%2Ejson"),
             ("__bundle_escaped/%2Fa", "__bundle_escaped%2F%252Fa"),
