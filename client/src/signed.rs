@@ -24,7 +24,7 @@ use tokio::time::timeout;
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this
-/// long. This is twice as long as a gateway may stop reading while it waits for its nodes.
+/// long. A gateway may stop reading for up to half this time while it waits for its nodes.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
@@ -159,7 +159,7 @@ impl SignedHttpClient {
         })
     }
 
-    /// Signs for another service than S3.
+    /// Sets the service name used in signatures, for services other than S3.
     pub(crate) fn for_service(self, service: &'static str) -> Self {
         Self { service, ..self }
     }
@@ -189,7 +189,7 @@ impl SignedHttpClient {
         }
         Err(ClientError::Status {
             status,
-            text: error_text(response.into_body()).await,
+            text: read_error_text(response.into_body()).await,
         })
     }
 
@@ -280,7 +280,7 @@ fn malformed_error(error: impl Into<http::Error>) -> ClientError {
 
 /// Reads up to `ERROR_TEXT_BYTES_MAX` of an error response's body. If the body fails or times out,
 /// returns what has arrived.
-async fn error_text(mut body: Incoming) -> String {
+async fn read_error_text(mut body: Incoming) -> String {
     let mut text = Vec::new();
     while text.len() < ERROR_TEXT_BYTES_MAX
         && let Ok(Some(frame)) = next_frame(&mut body).await
@@ -348,13 +348,13 @@ mod tests {
         }
     }
 
-    fn service(endpoint: &str) -> Result<SignedHttpClient, ClientError> {
+    fn new_client(endpoint: &str) -> Result<SignedHttpClient, ClientError> {
         let config = service_config(endpoint);
         SignedHttpClient::new(&config, Duration::from_secs(1), Duration::from_secs(1))
     }
 
     fn signed_request(endpoint: &str, unsigned_request: UnsignedRequest<'_>) -> Request<Body> {
-        service(endpoint)
+        new_client(endpoint)
             .unwrap()
             .sign(unsigned_request, UNIX_EPOCH + SIGNING_TIME)
             .unwrap()
@@ -457,7 +457,7 @@ mod tests {
         while !has_keepalive_timer() {
             assert!(
                 !request_task.is_finished(),
-                "the connection was never probed"
+                "the request ended before a keepalive timer was set on its connection"
             );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -475,7 +475,7 @@ mod tests {
             "http://host/?a=b",
         ] {
             assert!(
-                matches!(service(endpoint), Err(ClientError::Endpoint(_))),
+                matches!(new_client(endpoint), Err(ClientError::Endpoint(_))),
                 "{endpoint}"
             );
         }

@@ -3,7 +3,7 @@
 use crate::ClientError;
 pub(crate) use tenfour_types::xml::{element_text, elements};
 
-/// Checks that the document's root element has this name, is well-formed and is complete.
+/// Checks that the document is well-formed and complete, and that its root element is `name`.
 pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
     tenfour_types::xml::has_root(xml, name)
         .then_some(())

@@ -1,7 +1,8 @@
 //! Checks at compile time that every SDK call can be spawned (`tokio::spawn`): its future and
 //! arguments are `Send`.
 //!
-//! The calls are never run. A test checks that every public call is covered.
+//! The calls are never run. `every_public_call_is_covered` checks that no public call is missing
+//! from this file.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
@@ -91,10 +92,10 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
     });
     let client = clone_client();
     assert_spawnable(async move {
-        let (options, mut count) = (ListOptions::default(), 0);
+        let (options, mut entry_count) = (ListOptions::default(), 0);
         client.list("b", &options).await.unwrap();
         client
-            .list_each("b", &options, &mut |entries| count += entries.len())
+            .list_each("b", &options, &mut |entries| entry_count += entries.len())
             .await
             .unwrap();
         client.list_versions("b", &options).await.unwrap();

@@ -1,5 +1,5 @@
-//! A streaming S3 client for a remote. It signs requests and bounds every wait; callers decide what
-//! to retry.
+//! A streaming S3 client for a remote (another S3 store). It signs requests and applies a timeout
+//! to every wait; callers decide what to retry.
 
 mod listing;
 mod object;
@@ -31,11 +31,13 @@ pub use hyper::{HeaderMap, Method};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a response's headers, and for each chunk of its body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The wait for a response is extended by the time that its request's body takes at this rate.
+/// Slowest upload rate allowed for. The response timeout is extended by the time needed to send the
+/// request body at this rate.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
-/// Maximum size of a document: 1,000 listed keys of 1,024 percent-encoded bytes fit.
+/// Maximum size of an XML or JSON response body. It fits a listing of 1,000 percent-encoded keys of
+/// 1,024 bytes each.
 const DOCUMENT_BYTES_MAX: usize = 8 << 20;
-/// Maximum length of a remote's error text that is passed on.
+/// A remote's error code and message are each truncated to this many characters.
 const ERROR_CHARS_MAX: usize = 300;
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
@@ -82,7 +84,7 @@ impl RemoteError {
     }
 }
 
-/// The address of a remote, and the identity with which it is used.
+/// The address of a remote, and the access key used to sign requests to it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Endpoint {
     /// Scheme and authority, without a trailing slash.
@@ -91,12 +93,14 @@ pub struct Endpoint {
     pub access_key: String,
     /// Whether the bucket is part of the host name instead of the path.
     pub is_virtual_hosted: bool,
-    /// PEM certificates that replace the system's roots, at this path on every gateway.
+    /// Path of a PEM file that replaces the system's root certificates. It must exist on every
+    /// gateway.
     pub ca_file: Option<PathBuf>,
 }
 
 impl Endpoint {
-    /// Validates the URL. Requests are path-style, and trust the system's certificates.
+    /// Validates the URL, and returns an endpoint that uses path-style requests and the system's
+    /// root certificates.
     pub fn new(url: &str, region: &str, access_key: &str) -> Result<Self, RemoteError> {
         let url = url.trim_end_matches('/');
         let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
@@ -146,7 +150,8 @@ impl RemoteClient {
         &self.endpoint
     }
 
-    /// Starts a request for an object. `key` is empty for a bucket, and `bucket` too for the service.
+    /// Starts building a request. Pass an empty `key` for a bucket request, and an empty `bucket`
+    /// for a service request such as ListBuckets.
     pub fn request(&self, method: Method, bucket: &str, key: &str) -> Request<'_> {
         let (scheme, authority) = self.endpoint.url.split_once("://").unwrap_or_default();
         let (host, path) = match (bucket, key) {
@@ -239,10 +244,10 @@ impl Request<'_> {
 
     /// Sends the request, and returns the response whatever its status.
     pub async fn send_unchecked(self) -> Result<Response, RemoteError> {
-        let max_wait =
+        let response_timeout =
             IDLE_TIMEOUT + Duration::from_secs(self.body_bytes / UPLOAD_BYTES_PER_SECOND_MIN);
         let client = self.client;
-        let response = timeout(max_wait, client.http.send(self.sign()?))
+        let response = timeout(response_timeout, client.http.send(self.sign()?))
             .await
             .map_err(|_| timeout_error())?
             .map_err(|error| RemoteError::Unreachable(error.to_string()))?;
@@ -340,16 +345,17 @@ impl Response {
         Ok(None)
     }
 
-    /// Reads the body as a document.
+    /// Reads the whole body as UTF-8 text, up to `DOCUMENT_BYTES_MAX` bytes.
     pub async fn text(mut self) -> Result<String, RemoteError> {
         let mut bytes = Vec::new();
         while let Some(chunk) = self.next_chunk().await? {
             bytes.extend_from_slice(&chunk);
             if bytes.len() > DOCUMENT_BYTES_MAX {
-                return Err(invalid_response("the document is too large"));
+                return Err(invalid_response("the response body is larger than 8 MiB"));
             }
         }
-        String::from_utf8(bytes).map_err(|_| invalid_response("the document is not UTF-8"))
+        String::from_utf8(bytes)
+            .map_err(|_| invalid_response("the response body is not valid UTF-8"))
     }
 
     /// Reads the body as an S3 error.
@@ -388,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoint_is_only_a_scheme_and_a_host() {
+    fn endpoint_url_allows_only_scheme_host_and_port() {
         let parse = |url| Endpoint::new(url, "us-east-1", "key").map(|endpoint| endpoint.url);
         assert_eq!(
             parse("https://s3.example:9000/").unwrap(),

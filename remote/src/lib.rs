@@ -1,7 +1,7 @@
-//! Links to other S3 stores, through their public S3 API.
+//! Imports from and replicates to other S3 stores, through their public S3 API.
 //!
-//! Operators configure [`remotes`]; users cannot name addresses. [`client`] talks to a remote.
-//! Versions keep their identity when they are copied ([`tenfour_ops::identity`]).
+//! Operators configure [`remotes`]; users cannot specify addresses themselves. [`client`] talks to
+//! a remote. Versions keep their identity when they are copied ([`tenfour_ops::identity`]).
 
 pub mod client;
 pub mod import;

@@ -1,5 +1,6 @@
-//! The S3 endpoints that operators have configured. Each is a JSON document in group 0. Its secret
-//! key is encrypted with a data key of its own, which is wrapped like that of an SSE-S3 object.
+//! The S3 endpoints that operators have configured. Each is a JSON document in metadata group 0.
+//! Each remote's secret key is encrypted with a separate data key, which is wrapped like the data
+//! key of an SSE-S3 object.
 
 use crate::client::{Endpoint, RemoteClient, RemoteError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -21,8 +22,8 @@ const DOCUMENT_PREFIX: &str = "remote/";
 const NAME_BYTES_MAX: usize = 63;
 /// Maximum number of attempts to commit a change that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 10;
-/// The bucket settings that link a bucket to a remote. Each is a JSON object whose field `remote`
-/// has the remote's name.
+/// The bucket settings that link a bucket to a remote. Each is a JSON object whose `remote` field
+/// holds the remote's name.
 const LINK_DOCUMENTS: [&str; 2] = [IMPORT_DOCUMENT, "replication"];
 
 /// A configured remote.
@@ -43,9 +44,9 @@ impl Remote {
         keys: &KeyManager,
         config: &Config,
     ) -> Result<Self, RemoteError> {
-        let is_allowed =
+        let is_allowed_byte =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed_byte) {
             return Err(RemoteError::Configuration(format!(
                 "invalid remote name {name:?}: use 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and '-'"
             )));
@@ -70,7 +71,7 @@ impl Remote {
     }
 
     pub fn find(config: &Config, name: &str) -> Option<Self> {
-        serde_json::from_str(document(config, name)?).ok()
+        serde_json::from_str(find_document(config, name)?).ok()
     }
 
     /// Returns all remotes, sorted by name.
@@ -86,7 +87,7 @@ impl Remote {
 
     /// Returns the buckets that are linked to this remote.
     pub fn linked_buckets(&self, config: &Config) -> Vec<BucketName> {
-        let mut names = Vec::new();
+        let mut bucket_names = Vec::new();
         for document_name in LINK_DOCUMENTS {
             for bucket in config.buckets_with_document(document_name).keys() {
                 let settings = config.bucket_settings(*bucket);
@@ -95,7 +96,7 @@ impl Remote {
                     .get(document_name)
                     .and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
                 if link.is_some_and(|link| link["remote"] == self.name.as_str()) {
-                    names.extend(
+                    bucket_names.extend(
                         config
                             .bucket_by_id(*bucket)
                             .map(|bucket| bucket.name.clone()),
@@ -103,7 +104,7 @@ impl Remote {
                 }
             }
         }
-        names
+        bucket_names
     }
 
     /// Stores the remote, replacing any with the same name.
@@ -135,39 +136,40 @@ impl Remote {
     }
 }
 
-/// One client, and so one connection pool, for each remote in use.
+/// Caches one client, with its connection pool, for each remote in use.
 #[derive(Default)]
 pub struct Clients(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>);
 
 impl Clients {
-    /// Returns the client of a remote. It is replaced when the remote's document changes.
+    /// Returns the client of a remote. The cached client is replaced when the remote's document
+    /// changes.
     pub async fn get(
         &self,
         keys: &KeyManager,
         config: &Config,
         name: &str,
     ) -> Result<Arc<RemoteClient>, RemoteError> {
-        let missing_remote = || {
+        let no_such_remote_error = || {
             RemoteError::Configuration(format!(
                 "there is no remote named {name:?}; see `tenfour remote list`"
             ))
         };
-        let text = document(config, name).ok_or_else(missing_remote)?;
+        let text = find_document(config, name).ok_or_else(no_such_remote_error)?;
         if let Some((cached_text, client)) = self.0.lock().get(name)
             && cached_text == text
         {
             return Ok(client.clone());
         }
-        let remote = Remote::find(config, name).ok_or_else(missing_remote)?;
+        let remote = Remote::find(config, name).ok_or_else(no_such_remote_error)?;
         let client = Arc::new(remote.connect(keys, config).await?);
         let mut clients = self.0.lock();
-        clients.retain(|name, _| document(config, name).is_some());
+        clients.retain(|name, _| find_document(config, name).is_some());
         clients.insert(name.to_owned(), (text.clone(), client.clone()));
         Ok(client)
     }
 }
 
-fn document<'a>(config: &'a Config, name: &str) -> Option<&'a String> {
+fn find_document<'a>(config: &'a Config, name: &str) -> Option<&'a String> {
     config
         .identities
         .documents
@@ -206,7 +208,8 @@ fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// Binds a secret key to its address, so that an edited document cannot redirect signed requests.
+/// Binds the encrypted secret key to the remote's URL and access key, so that an edited document
+/// cannot redirect signed requests.
 fn associated_data(endpoint: &Endpoint) -> Aad<String> {
     Aad::from(format!(
         "tenfour remote v1\0{}\0{}",

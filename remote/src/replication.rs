@@ -1,8 +1,10 @@
-//! Sends the versions that the metadata groups have queued to their buckets' destinations.
+//! Sends object versions to their buckets' replication destinations. The metadata groups hold the
+//! queues of versions to send.
 //!
-//! Each metadata group is served by one gateway, with one lane for each bucket that has work.
-//! A task leaves the queue only after the destination has confirmed the version, so a gateway may
-//! be killed at any point. `transfer` explains why sending a task again creates no duplicate.
+//! Each metadata group is served by one gateway, which runs one worker (a `Lane`) for each bucket
+//! that has work. A task leaves the queue only after the destination has confirmed the version, so
+//! a gateway may be killed at any point. The `transfer` module explains why sending a task again
+//! creates no duplicate.
 
 mod attributes;
 mod claim;
@@ -40,25 +42,28 @@ const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A background task that is aborted when this is dropped.
-pub struct Running(JoinHandle<()>);
+pub struct TaskGuard(JoinHandle<()>);
 
-impl Drop for Running {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 /// Starts replicating, in cooperation with the cluster's other gateways.
-pub fn start(host: Arc<dyn Host>) -> Running {
+pub fn start(host: Arc<dyn Host>) -> TaskGuard {
     let shared = Arc::new(Shared::new(host));
-    Running(tokio::spawn(async move {
-        tokio::join!(run_lanes(&shared), clean_up(shared.host.metadata()));
+    TaskGuard(tokio::spawn(async move {
+        tokio::join!(
+            run_lanes(&shared),
+            run_queue_cleanup(shared.host.metadata())
+        );
     }))
 }
 
 async fn run_lanes(shared: &Arc<Shared>) {
     let metadata = shared.host.metadata();
-    let mut lanes = HashMap::<(MetaGroupId, BucketId), Running>::new();
+    let mut lanes = HashMap::<(MetaGroupId, BucketId), TaskGuard>::new();
     let (mut groups, mut assignment_expiry) = (Vec::new(), Instant::now());
     loop {
         sleep(POLL_INTERVAL.scaled()).await;
@@ -82,10 +87,10 @@ async fn run_lanes(shared: &Arc<Shared>) {
                 tracing::debug!(%error, %group, "failed to read the replication queues");
                 Vec::new()
             });
-            for (bucket, work) in buckets {
+            for (bucket, backlog) in buckets {
                 lanes.entry((group, bucket)).or_insert_with(|| {
-                    Running(tokio::spawn(
-                        Lane::new(shared.clone(), group, bucket, work).run(),
+                    TaskGuard(tokio::spawn(
+                        Lane::new(shared.clone(), group, bucket, backlog).run(),
                     ))
                 });
             }
@@ -99,9 +104,11 @@ async fn buckets_with_work(
     config: &Config,
     group: MetaGroupId,
 ) -> Result<Vec<(BucketId, ReplicationBacklog)>, MetadataError> {
-    let views = metadata.replication_backlogs(group).await?.into_iter();
-    let mut backlogs: HashMap<_, _> = views.map(|view| (view.bucket, view.backlog)).collect();
-    let with_work = |bucket: &BucketId| {
+    let backlog_views = metadata.replication_backlogs(group).await?.into_iter();
+    let mut backlogs: HashMap<_, _> = backlog_views
+        .map(|view| (view.bucket, view.backlog))
+        .collect();
+    let backlog_with_work = |bucket: &BucketId| {
         let replication = ReplicationConfig::for_bucket(&config.bucket_settings(*bucket))?;
         let backlog = backlogs.remove(bucket).unwrap_or_default();
         let has_work = backlog.pending.versions > 0 || !backlog.has_finished(replication.scan_id());
@@ -110,41 +117,46 @@ async fn buckets_with_work(
     Ok(config
         .buckets_with_document(DOCUMENT_NAME)
         .keys()
-        .filter_map(with_work)
+        .filter_map(backlog_with_work)
         .collect())
 }
 
-/// Discards the queues of buckets that are no longer replicated, because their tasks would hold up
-/// lifecycle rules for ever. Every gateway does this, so that it needs no assignment.
-async fn clean_up(metadata: &Metadata) {
-    let (mut last_count, mut next_search) = (0, Instant::now() + CLEANUP_INTERVAL.scaled());
+/// Discards the queues of buckets that are no longer replicated, because their tasks would block
+/// lifecycle rules forever. Every gateway does this for all metadata groups, so the cleanup does
+/// not depend on group assignments.
+async fn run_queue_cleanup(metadata: &Metadata) {
+    let (mut previous_bucket_count, mut next_cleanup_at) =
+        (0, Instant::now() + CLEANUP_INTERVAL.scaled());
     loop {
         sleep(POLL_INTERVAL.scaled()).await;
-        let count = metadata.config().buckets_with_document(DOCUMENT_NAME).len();
-        let is_due = count < last_count || Instant::now() >= next_search;
-        last_count = count;
+        let bucket_count = metadata.config().buckets_with_document(DOCUMENT_NAME).len();
+        let is_due = bucket_count < previous_bucket_count || Instant::now() >= next_cleanup_at;
+        previous_bucket_count = bucket_count;
         if !is_due || metadata.level() < REMOTES_LEVEL {
             continue;
         }
-        next_search = Instant::now() + CLEANUP_INTERVAL.scaled();
+        next_cleanup_at = Instant::now() + CLEANUP_INTERVAL.scaled();
         for group in metadata.index_groups() {
-            if let Err(error) = discard_orphans(metadata, group).await {
+            if let Err(error) = discard_orphaned_queues(metadata, group).await {
                 tracing::debug!(%error, %group, "failed to discard unused replication queues");
             }
         }
     }
 }
 
-async fn discard_orphans(metadata: &Metadata, group: MetaGroupId) -> Result<(), MetadataError> {
+async fn discard_orphaned_queues(
+    metadata: &Metadata,
+    group: MetaGroupId,
+) -> Result<(), MetadataError> {
     loop {
-        let views = metadata.replication_backlogs(group).await?;
-        if views.is_empty() {
+        let backlog_views = metadata.replication_backlogs(group).await?;
+        if backlog_views.is_empty() {
             return Ok(());
         }
         // Read the configuration after the queues, so that it is at least as new as they are.
         let config = metadata.refresh_config().await?;
         let replicated_buckets = config.buckets_with_document(DOCUMENT_NAME);
-        let mut buckets = views.iter().map(|view| view.bucket);
+        let mut buckets = backlog_views.iter().map(|view| view.bucket);
         let Some(bucket) = buckets.find(|bucket| !replicated_buckets.contains_key(bucket)) else {
             return Ok(());
         };

@@ -75,7 +75,7 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
         assert_eq!(
             token.to_string().parse(),
             Ok(token),
-            "descriptor must round-trip"
+            "an RDMA token must survive formatting and parsing"
         );
         true
     });
@@ -250,7 +250,7 @@ mod tests {
             index,
             destination: remote_buffer,
         };
-        let stale_epoch = Err(ShardError::StaleEpoch);
+        let stale_epoch_result = Err(ShardError::StaleEpoch);
         let ShardRef {
             stripe,
             index,
@@ -314,7 +314,7 @@ mod tests {
                 "refused",
                 FromNode::Stored {
                     slot: 300,
-                    result: stale_epoch,
+                    result: stale_epoch_result,
                     next_grant: remote_buffer,
                 }
                 .to_bytes(),
@@ -339,7 +339,7 @@ mod tests {
                 "verified",
                 FromNode::Verified {
                     request,
-                    results: vec![Ok(()), stale_epoch],
+                    results: vec![Ok(()), stale_epoch_result],
                 }
                 .to_bytes(),
             ),
@@ -401,7 +401,7 @@ mod tests {
             region,
             proof,
         };
-        let slow_down_error = || Refusal {
+        let slow_down_rejection = || Refusal {
             code: "SlowDown".into(),
             message: "later".into(),
             retry: Retry::Later,
@@ -413,7 +413,7 @@ mod tests {
             id: 7,
             slot: None,
             fabric: "shm".into(),
-            result: Err::<Response, _>(slow_down_error()),
+            result: Err::<Response, _>(slow_down_rejection()),
         };
         let seeds = [
             ("greeting", Greeting::new([7; 32]).encode().to_vec()),
@@ -421,7 +421,7 @@ mod tests {
             ("proved", LoginResponse::Accepted([5; 32]).to_bytes()),
             (
                 "not-believed",
-                LoginResponse::Rejected(slow_down_error()).to_bytes(),
+                LoginResponse::Rejected(slow_down_rejection()).to_bytes(),
             ),
             (
                 "frame",
@@ -459,7 +459,10 @@ mod tests {
             ),
             ("entries", ToClient::Entries { id: 7, entries }.to_bytes()),
             ("reply", reply.to_bytes()),
-            ("closing", ToClient::Closing(slow_down_error()).to_bytes()),
+            (
+                "closing",
+                ToClient::Closing(slow_down_rejection()).to_bytes(),
+            ),
         ];
         replay("types_native", native, &seeds);
     }
@@ -579,7 +582,7 @@ mod tests {
             lease: LeaseId(70_000),
             sequence: 12,
         };
-        let manifest = |body| Manifest {
+        let build_manifest = |body| Manifest {
             version,
             size: 20 << 20,
             etag: ETag {
@@ -624,14 +627,17 @@ mod tests {
             }],
         };
         let seeds = [
-            ("manifest", manifest(Body::Extents(extents)).to_bytes()),
+            (
+                "manifest",
+                build_manifest(Body::Extents(extents)).to_bytes(),
+            ),
             (
                 "empty-object",
-                manifest(Body::Extents(Vec::new())).to_bytes(),
+                build_manifest(Body::Extents(Vec::new())).to_bytes(),
             ),
             (
                 "manifest-of-parts",
-                manifest(Body::Parts {
+                build_manifest(Body::Parts {
                     upload: UploadId(version),
                     parts,
                 })

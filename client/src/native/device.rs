@@ -202,12 +202,12 @@ impl Client {
             options,
         };
         match self
-            .put_device_with_retries(self.new_put_attempts(options), call, source)
+            .put_device_with_retries(self.new_put_retry_state(options), call, source)
             .await
         {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
                 self.put_device_with_retries(
-                    self.new_put_attempts(options),
+                    self.new_put_retry_state(options),
                     PutCall { bucket, ..call },
                     source,
                 )

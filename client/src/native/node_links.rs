@@ -1,7 +1,7 @@
 //! A session's connections to the nodes, over which it receives the chunks of direct reads.
 //!
-//! A node is connected when it is first assigned a chunk. If that fails, the gateway sends the
-//! node's chunks, and the client tries again with exponential backoff.
+//! The client connects to a node the first time that node is assigned a chunk. If that fails, the
+//! gateway sends the node's chunks, and the client tries again with exponential backoff.
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -36,8 +36,8 @@ pub(super) struct NodeLinks {
 #[derive(Default)]
 struct State {
     nodes: HashMap<NodeId, Node>,
-    /// Set when an attempt fails while no node is connected. Until then, reads do not ask for
-    /// direct delivery, so that a client without a route to the nodes loses no time.
+    /// Reads do not ask for direct delivery before this time, so that a client without a route to
+    /// the nodes is not delayed. Set when a connection attempt fails while no node is connected.
     suspended_until: Option<Instant>,
 }
 
@@ -45,7 +45,8 @@ struct State {
 struct Node {
     endpoints: Vec<String>,
     link: Option<NodeLink>,
-    /// The start of the last connection attempt, and a channel that closes when it ends.
+    /// The start time of the last connection attempt, and a channel that closes when the attempt
+    /// ends.
     attempt: Option<(Instant, watch::Receiver<()>)>,
     /// After a failure: the current backoff, and when it ends.
     backoff: Option<(Duration, Instant)>,
@@ -61,7 +62,7 @@ impl Node {
     fn running_attempt(&self) -> Option<&(Instant, watch::Receiver<()>)> {
         self.attempt
             .as_ref()
-            .filter(|(_, end)| end.has_changed().is_ok())
+            .filter(|(_, done_receiver)| done_receiver.has_changed().is_ok())
     }
 }
 
@@ -84,7 +85,7 @@ impl NodeLinks {
             && self
                 .state()
                 .suspended_until
-                .is_none_or(|end| end <= Instant::now())
+                .is_none_or(|resume_at| resume_at <= Instant::now())
     }
 
     pub(super) fn set_endpoints(&self, node_id: NodeId, endpoints: Vec<String>) {
@@ -97,14 +98,14 @@ impl NodeLinks {
         self.state().nodes.get(&node_id)?.live_link().cloned()
     }
 
-    /// Connects to those of the nodes that are neither connected nor backed off.
+    /// Connects to each given node, unless it is already connected or its backoff has not expired.
     pub(super) async fn connect(self: &Arc<Self>, node_ids: Vec<NodeId>) {
         let attempts: Vec<_> = node_ids
             .into_iter()
             .filter_map(|node_id| self.start_connecting(node_id))
             .collect();
-        for (started_at, mut end) in attempts {
-            let _ = timeout_at(started_at + CONNECT_WAIT.scaled(), end.changed()).await;
+        for (started_at, mut done_receiver) in attempts {
+            let _ = timeout_at(started_at + CONNECT_WAIT.scaled(), done_receiver.changed()).await;
         }
     }
 
@@ -116,19 +117,19 @@ impl NodeLinks {
         let mut state = self.state();
         let node = state.nodes.get_mut(&node_id)?;
         let now = Instant::now();
-        if node.live_link().is_some() || node.backoff.is_some_and(|(_, end)| now < end) {
+        if node.live_link().is_some() || node.backoff.is_some_and(|(_, retry_at)| now < retry_at) {
             return None;
         }
         if node.running_attempt().is_none() {
-            let (end_sender, end) = watch::channel(());
-            node.attempt = Some((now, end));
+            let (done_sender, done_receiver) = watch::channel(());
+            node.attempt = Some((now, done_receiver));
             let (links, endpoints) = (self.clone(), node.endpoints.clone());
             tokio::spawn(async move {
                 match links.connect_to_node(node_id, &endpoints).await {
                     Some(link) => links.record_link(node_id, link),
                     None => links.back_off(node_id),
                 }
-                drop(end_sender);
+                drop(done_sender);
             });
         }
         node.attempt.clone().filter(|_| node.backoff.is_none())
@@ -136,9 +137,10 @@ impl NodeLinks {
 
     async fn connect_to_node(&self, node_id: NodeId, endpoints: &[String]) -> Option<NodeLink> {
         let ticket = self.offer.ticket;
-        // The session id is random, so clients spread over a node's equivalent links.
-        let rotation = usize::from(ticket.session as u16) + node_id.0 as usize;
-        for endpoint in self.domain.candidate_endpoints(endpoints, rotation) {
+        // The session id is random, so clients are spread evenly over a node's equivalent
+        // endpoints.
+        let start_index = usize::from(ticket.session as u16) + node_id.0 as usize;
+        for endpoint in self.domain.candidate_endpoints(endpoints, start_index) {
             let options = ConnectOptions {
                 private_data: ticket.to_bytes(),
                 timeout: CONNECT_TIMEOUT,
@@ -156,7 +158,7 @@ impl NodeLinks {
                     node = %node_id,
                     %endpoint,
                     %error,
-                    "failed to connect to a node; the gateway will send its data"
+                    "failed to connect to a node; reads from this node will go through the gateway"
                 ),
             }
         }
@@ -171,7 +173,7 @@ impl NodeLinks {
         }
     }
 
-    /// Stops using a node for a while.
+    /// Drops the connection to a node, and delays the next attempt with exponential backoff.
     pub(super) fn back_off(&self, node_id: NodeId) {
         let mut state = self.state();
         let Some(node) = state.nodes.get_mut(&node_id) else {
@@ -180,10 +182,10 @@ impl NodeLinks {
         let delay = node.backoff.map_or(BACKOFF_RANGE.0, |(delay, _)| {
             (2 * delay).min(BACKOFF_RANGE.1)
         });
-        let end = Instant::now() + delay.scaled();
-        (node.link, node.backoff) = (None, Some((delay, end)));
+        let retry_at = Instant::now() + delay.scaled();
+        (node.link, node.backoff) = (None, Some((delay, retry_at)));
         if state.nodes.values().all(|node| node.live_link().is_none()) {
-            state.suspended_until = Some(end);
+            state.suspended_until = Some(retry_at);
         }
     }
 

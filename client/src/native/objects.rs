@@ -46,7 +46,7 @@ impl Client {
         destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let is_caller_memory = destination.is_host();
         let mut buffer = Some(destination);
         loop {
@@ -68,7 +68,7 @@ impl Client {
                     return (buffer, Ok(result));
                 }
                 Err(failure) => {
-                    if let Err(error) = attempts.wait_for_retry(failure).await {
+                    if let Err(error) = retry_state.wait_for_retry(failure).await {
                         return (buffer, Err(translate_unsupported_error(bucket, error)));
                     }
                 }
@@ -144,14 +144,14 @@ impl Client {
         key: &str,
         options: &GetOptions,
     ) -> Result<Head, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.head(bucket, key, options).await,
                 Route::Rdma(link) => self.head_over_rdma(&link, bucket, key, options).await,
             }
         };
-        self.with_retries(&mut attempts, attempt_once)
+        self.with_retries(&mut retry_state, attempt_once)
             .await
             .map_err(|error| translate_unsupported_error(bucket, error))
     }
@@ -192,8 +192,8 @@ impl Client {
     }
 
     /// Like `delete_object`, but `bucket` may have a version selector appended. Set
-    /// `is_permanent_delete` if the request deletes a version whose id is never reused. Such a
-    /// request is safe to retry.
+    /// `is_permanent_delete` if the request deletes a version whose id is never reused, which makes
+    /// the request safe to retry.
     pub(super) async fn delete_resource(
         &self,
         bucket: &str,
@@ -201,9 +201,9 @@ impl Client {
         precondition: &Precondition,
         is_permanent_delete: bool,
     ) -> Result<Deleted, Error> {
-        let is_conditional = is_permanent_delete || matches!(precondition, Precondition::Match(_));
-        let is_retry_safe = is_conditional || self.config().retry.overwrite;
-        let mut attempts = RetryState::new(
+        let is_idempotent = is_permanent_delete || matches!(precondition, Precondition::Match(_));
+        let is_retry_safe = is_idempotent || self.config().retry.overwrite;
+        let mut retry_state = RetryState::new(
             self,
             if is_retry_safe {
                 RetrySafety::Safe
@@ -233,9 +233,9 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, attempt_once).await {
+        match self.with_retries(&mut retry_state, attempt_once).await {
             Err(Error::OutcomeUnknown)
-                if attempts.unknown_outcome_then_rejected_with("NoSuchKey") =>
+                if retry_state.unknown_outcome_then_rejected_with("NoSuchKey") =>
             {
                 Ok(Deleted::default())
             }
@@ -313,7 +313,7 @@ pub(super) async fn verify_read(
     }
 }
 
-/// Like [`verify_read`], for a read that may have been direct.
+/// Like [`verify_read`], for a read whose data may have come directly from the nodes.
 async fn verify_get(link: &Link, read: ReadResponse, buffer: &[u8]) -> Result<Got, Failure> {
     let (result, digest) = parse_read_response(read.response, buffer.len(), read.served)?;
     let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;

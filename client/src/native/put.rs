@@ -43,9 +43,9 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<StoredVersion, Error> {
-        let mut attempts = self.new_put_attempts(options);
+        let mut retry_state = self.new_put_retry_state(options);
         self.put(
-            &mut attempts,
+            &mut retry_state,
             PutCall {
                 target: PutDestination::Object,
                 bucket,
@@ -58,7 +58,7 @@ impl Client {
     }
 
     /// Returns the retry state for a PUT with these options.
-    pub(super) fn new_put_attempts(&self, options: &PutOptions) -> RetryState {
+    pub(super) fn new_put_retry_state(&self, options: &PutOptions) -> RetryState {
         let is_conditional = matches!(
             options.precondition,
             Precondition::Absent | Precondition::Match(_)
@@ -76,7 +76,7 @@ impl Client {
 
     pub(super) async fn put(
         &self,
-        attempts: &mut RetryState,
+        retry_state: &mut RetryState,
         put_call: PutCall<'_>,
         body: &Frozen,
     ) -> Result<StoredVersion, Error> {
@@ -114,7 +114,7 @@ impl Client {
                     self.record_transfer(body.is_host(), &result.0.served, body.len());
                     return Ok(result);
                 }
-                Err(failure) => attempts.wait_for_retry(failure).await?,
+                Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
         }
     }
@@ -139,7 +139,7 @@ impl PutCall<'_> {
         Ok(())
     }
 
-    /// Describes a body of this size and digest.
+    /// Builds the request's `Content` field for a body of this size and digest.
     pub(super) fn content(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Content {
         let options = self.options;
         Content {
@@ -198,8 +198,9 @@ impl PutAttempt<'_> {
         self.put_call.request(self.body.len(), self.digest, mode)
     }
 
-    /// Sends the request and body to a slot in a single WRITE. Returns `None` if the object is too
-    /// large for a slot, or if no slot or staging buffer is free.
+    /// Sends the request and body to a slot (a receive buffer on the gateway) in a single RDMA
+    /// WRITE. Returns `None` if the object is too large for a slot, or if no slot or staging buffer
+    /// is free.
     async fn try_inline(&self) -> Result<Option<StoredVersion>, Failure> {
         if self.body.len() >= SLOT_BYTES {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! Reads an object with several GETs. They all require the same ETag, so they read the same
-//! version. If the object changes, the whole read is retried.
+//! Reads an object with several GETs. Every GET has an `If-Match` condition on the same ETag, so
+//! they all read the same version. If the object changes, the whole read is retried.
 
 use super::config::GetOptions;
 use super::error::{Error, Failure, buffer_too_small, unexpected_response};

@@ -20,15 +20,15 @@
 //! | abort an upload | yes | `NoSuchUpload` on a retry means that the abort succeeded |
 //! | create an upload | yes | the first attempt may leave an orphaned upload, which holds no data, and is removed with the bucket or by listing and aborting it |
 //!
-//! Once an attempt has had an unknown outcome, a rejection of a later attempt does not show what
-//! happened to the first. A precondition may fail because of the first attempt or because of
+//! Once an attempt has had an unknown outcome, a rejection of a later attempt does not show whether
+//! the earlier one was applied. A precondition may fail because of the first attempt or because of
 //! another client, and the user may have been disabled in between. The caller therefore gets
 //! [`super::Error::OutcomeUnknown`]. The only exception is a delete or abort that finds nothing
 //! left to remove, which counts as success.
 //!
 //! A gateway restart takes seconds, so retries within `RetryPolicy::patience` of the first failure
-//! do not count against the attempt limit. Until the client has received its first response, the
-//! configured addresses may be wrong, so that period is capped at `ClientConfig::connect_deadline`.
+//! do not count against the attempt limit. Until the client has received its first response, this
+//! period is capped at `ClientConfig::connect_deadline`, so that wrong addresses fail fast.
 //!
 //! The backoff doubles up to one second. It has jitter, so that clients that lost the same gateway
 //! do not all reconnect at once.
@@ -39,7 +39,7 @@ use std::time::Duration;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// Longest pause between two attempts.
+/// Maximum delay between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a call may be retried when its outcome is unknown.
@@ -129,21 +129,21 @@ impl RetryState {
 impl Client {
     /// Repeats a call until it succeeds, fails permanently, or runs out of attempts.
     ///
-    /// `attempt` is not an `AsyncFnMut`. The compiler cannot prove that a future holding a
+    /// `attempt_once` is not an `AsyncFnMut`. The compiler cannot prove that a future holding a
     /// borrowing async closure is `Send`, so callers would be unable to spawn the call.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
-        attempts: &mut RetryState,
-        mut attempt: impl FnMut(Route<'a>) -> C,
+        retry_state: &mut RetryState,
+        mut attempt_once: impl FnMut(Route<'a>) -> C,
     ) -> Result<T, Error> {
         loop {
             let result = match self.route().await {
-                Ok(route) => attempt(route).await,
+                Ok(route) => attempt_once(route).await,
                 Err(failure) => Err(failure),
             };
             match result {
                 Ok(value) => return Ok(value),
-                Err(failure) => attempts.wait_for_retry(failure).await?,
+                Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
         }
     }

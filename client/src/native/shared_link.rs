@@ -24,8 +24,8 @@ use tokio::time::{Instant, timeout};
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that calls with a fallback wait for a connection attempt, measured from its start.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Age at which a connection is replaced. The gateway ends the connection's session one hour later,
-/// which would abort calls in flight.
+/// Age at which a connection is replaced. This is one hour before the gateway ends the connection's
+/// session, so that calls in flight have time to finish.
 const LINK_MAX_AGE: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
 
 /// The transport chosen for a call.
@@ -72,8 +72,8 @@ impl PendingConnect {
 impl SharedLink {
     /// Returns the endpoints to try, starting with the last one that accepted a connection.
     ///
-    /// While the current connection still works, only its own endpoint is returned, even if that
-    /// gateway has no capacity for a second connection. The client keeps retrying that endpoint
+    /// While the current connection still works, returns only that connection's endpoint, even if
+    /// its gateway has no capacity for a second connection. The client keeps retrying that endpoint
     /// until it connects or the session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let endpoint_count = if self.link.is_some() {
@@ -155,7 +155,7 @@ impl ClientInner {
         );
         tokio::spawn(async move {
             let result = tokio::select! {
-                result = connect_first(&domain, &config, endpoints) => result,
+                result = connect_to_first_available(&domain, &config, endpoints) => result,
                 () = sender.closed() => return,
             };
             if let Some(inner) = inner.upgrade() {
@@ -282,7 +282,7 @@ impl Client {
 }
 
 /// Connects to the first endpoint that accepts the connection.
-async fn connect_first(
+async fn connect_to_first_available(
     domain: &Domain,
     config: &ClientConfig,
     endpoints: Vec<(usize, Endpoint)>,
@@ -306,9 +306,9 @@ async fn connect_first(
     Err(last_error)
 }
 
-/// Returns whether a connect error must fail the call, without trying other endpoints or HTTP.
-/// There are two cases. Rejected credentials would be rejected everywhere. An untrusted peer must
-/// not be able to force a silent downgrade to HTTP.
+/// Returns whether a connect error must fail the call, without trying other endpoints or HTTP. This
+/// applies to rejected credentials, which every endpoint would reject, and to an untrusted peer,
+/// which must not be able to force a silent downgrade to HTTP.
 fn is_fatal(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }

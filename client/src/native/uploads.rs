@@ -22,7 +22,7 @@ impl Client {
         headers: &Headers,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<String, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.create_upload(bucket, key, headers, checksum).await,
@@ -42,7 +42,7 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, attempt_once).await
+        self.with_retries(&mut retry_state, attempt_once).await
     }
 
     /// Stores `body` as part `number` (1 to 10,000) of an upload.
@@ -55,14 +55,14 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         let put_call = PutCall {
             target: PutDestination::Part(upload_id, number),
             bucket,
             key,
             options,
         };
-        Ok(self.put(&mut attempts, put_call, body).await?.0)
+        Ok(self.put(&mut retry_state, put_call, body).await?.0)
     }
 
     /// Completes an upload from `parts`, which must be in ascending order of part number.
@@ -89,7 +89,7 @@ impl Client {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => {
@@ -150,7 +150,7 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, attempt_once).await
+        self.with_retries(&mut retry_state, attempt_once).await
     }
 
     /// Aborts an upload and deletes its parts.
@@ -160,7 +160,7 @@ impl Client {
         key: &str,
         upload_id: &str,
     ) -> Result<(), Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         loop {
             let abort_result = match self.route().await {
                 Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload_id).await,
@@ -177,9 +177,9 @@ impl Client {
             let Err(failure) = abort_result else {
                 return Ok(());
             };
-            match attempts.wait_for_retry(failure).await {
+            match retry_state.wait_for_retry(failure).await {
                 Err(Error::OutcomeUnknown)
-                    if attempts.unknown_outcome_then_rejected_with("NoSuchUpload") =>
+                    if retry_state.unknown_outcome_then_rejected_with("NoSuchUpload") =>
                 {
                     return Ok(());
                 }

@@ -125,10 +125,10 @@ impl Client {
         let resource = version
             .map_or(VersionSelector::ReportVersions, VersionSelector::Id)
             .append_to(bucket);
-        // Deleting the null version is not permanent, since a later PUT can recreate it.
-        let is_permanent = version.is_some_and(|version| version != "null");
+        // A later PUT can recreate the null version, so deleting that version is not safe to retry.
+        let is_permanent_delete = version.is_some_and(|version| version != "null");
         match self
-            .delete_resource(&resource, key, precondition, is_permanent)
+            .delete_resource(&resource, key, precondition, is_permanent_delete)
             .await
         {
             Err(error) if version.is_none() && is_unsupported_by_gateway(&resource, &error) => {
@@ -145,7 +145,7 @@ impl Client {
         bucket: &str,
         options: &ListOptions,
     ) -> Result<ListedVersions, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let resource = VersionSelector::ReportVersions.append_to(bucket);
         let resource = &*resource;
         let attempt_once = |route| async move {
@@ -178,7 +178,7 @@ impl Client {
                 }
             }
         };
-        let result = self.with_retries(&mut attempts, attempt_once).await;
+        let result = self.with_retries(&mut retry_state, attempt_once).await;
         result.map_err(|error| translate_unsupported_error(resource, error))
     }
 }
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
-        let rejection = |code: &str| {
+        let rejection_with_code = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Error::Refused(Refusal {
                 code,
@@ -198,7 +198,7 @@ mod tests {
             })
         };
         let translated_code = |resource: &str, error_code: &str| {
-            translate_unsupported_error(resource, rejection(error_code))
+            translate_unsupported_error(resource, rejection_with_code(error_code))
                 .code()
                 .map(str::to_owned)
         };

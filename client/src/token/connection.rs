@@ -32,14 +32,17 @@ impl TokenClient {
         let response_headers = self
             .send_control_request(CONNECT_PATH, &request.to_headers())
             .await?;
-        let gateway_end = Connected::from_headers(&ResponseHeaders(&response_headers))?;
+        let gateway_side = Connected::from_headers(&ResponseHeaders(&response_headers))?;
         queue_pair
-            .connect(queue_pair_address(&gateway_end.queue_pair, gateway_end.psn))
+            .connect(queue_pair_address(
+                &gateway_side.queue_pair,
+                gateway_side.psn,
+            ))
             .await?;
         Ok(TokenConnection {
             client: self,
             queue_pair,
-            session: gateway_end.session,
+            session: gateway_side.session,
         })
     }
 }

@@ -44,7 +44,7 @@ impl TokenClient {
             rand::random(),
         );
         let requested_bytes = body.len() as u64;
-        let gateway_end = self
+        let gateway_side = self
             .prepare(
                 &queue_pair,
                 (Op::Put, request_target, requested_bytes, 0),
@@ -52,11 +52,11 @@ impl TokenClient {
             )
             .await?;
         let destination = RemoteAddress {
-            address: gateway_end.queue_pair.address,
-            key: gateway_end.queue_pair.key,
+            address: gateway_side.queue_pair.address,
+            key: gateway_side.queue_pair.key,
         };
         let ready_request = Ready {
-            session: gateway_end.session,
+            session: gateway_side.session,
             cookie,
             queue_pair: Some(queue_pair.local_address().number),
             address: 0,
@@ -143,7 +143,7 @@ impl TokenClient {
     ) -> Result<HeaderMap, TokenCallError> {
         let cookie = rand::random();
         queue_pair.post_receive()?;
-        let gateway_end = self
+        let gateway_side = self
             .prepare(
                 queue_pair,
                 (Op::Get, request_target, requested_bytes, offset),
@@ -152,7 +152,7 @@ impl TokenClient {
             .await?;
         let RemoteAddress { address, key } = buffer_address;
         let ready_request = Ready {
-            session: gateway_end.session,
+            session: gateway_side.session,
             cookie,
             queue_pair: Some(queue_pair.local_address().number),
             address,
@@ -198,10 +198,13 @@ impl TokenClient {
         let response_headers = self
             .send_control_request(PREPARE_PATH, &prepare_request.to_headers())
             .await?;
-        let gateway_end = Connected::from_headers(&ResponseHeaders(&response_headers))?;
+        let gateway_side = Connected::from_headers(&ResponseHeaders(&response_headers))?;
         queue_pair
-            .connect(queue_pair_address(&gateway_end.queue_pair, gateway_end.psn))
+            .connect(queue_pair_address(
+                &gateway_side.queue_pair,
+                gateway_side.psn,
+            ))
             .await?;
-        Ok(gateway_end)
+        Ok(gateway_side)
     }
 }

@@ -44,7 +44,7 @@ pub struct TokenClientConfig {
     pub region: String,
     /// Size of the registered memory pool; 64 MiB by default.
     pub pool_bytes: usize,
-    /// The address of the RDMA device; the first device by default.
+    /// The IP address of the RDMA device to use. By default, the first device is used.
     pub address: Option<IpAddr>,
     /// Timing parameters of the RDMA device.
     pub tunables: Tunables,

@@ -3,12 +3,12 @@
 use crate::gateway::Gateway;
 use std::sync::Arc;
 use tenfour_metadata_client::{Metadata, MetadataError};
-use tenfour_remote::replication::{self, Host, Running};
+use tenfour_remote::replication::{self, Host, TaskGuard};
 use tenfour_types::{LeaseId, MetaGroupId};
 
 impl Gateway {
     /// Replicates buckets until the result is dropped.
-    pub fn start_replication(&self) -> Running {
+    pub fn start_replication(&self) -> TaskGuard {
         replication::start(Arc::new(self.clone()))
     }
 }

@@ -15,7 +15,7 @@ pub struct ListQuery {
     pub with_versions: bool,
     pub prefix: String,
     pub delimiter: Option<String>,
-    /// Start after this key, and all its versions.
+    /// The listing starts after this key, and skips all of the key's versions.
     pub after: Option<String>,
     /// The previous page's [`Listing::continuation`], which takes precedence over `after`.
     pub continuation: Vec<(&'static str, String)>,
@@ -35,7 +35,7 @@ pub struct Listing {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedVersion {
     pub key: String,
-    /// `null` in a listing without versions.
+    /// The string `null` if the listing does not include versions.
     pub version_id: String,
     pub is_latest: bool,
     pub is_marker: bool,
@@ -49,13 +49,13 @@ pub struct ListedVersion {
 impl RemoteClient {
     /// Lists one page, with ListObjectVersions or ListObjectsV2.
     pub async fn list(&self, bucket: &str, query: &ListQuery) -> Result<Listing, RemoteError> {
-        let (operation, value, start_parameter) = match query.with_versions {
+        let (operation, operation_value, start_parameter) = match query.with_versions {
             true => ("versions", "", "key-marker"),
             false => ("list-type", "2", "start-after"),
         };
         let mut request = self
             .request(Method::GET, bucket, "")
-            .query(operation, value)
+            .query(operation, operation_value)
             .query("encoding-type", "url")
             .query("prefix", &query.prefix)
             .query("max-keys", &query.limit.to_string())
@@ -70,16 +70,18 @@ impl RemoteClient {
         for (name, value) in &query.continuation {
             request = request.query(name, value);
         }
-        let listing = parse(&request.send().await?.text().await?, query.with_versions)
+        let listing = parse_listing(&request.send().await?.text().await?, query.with_versions)
             .ok_or_else(|| invalid_response("the listing is malformed or incomplete"))?;
         if !listing.continuation.is_empty() && listing.continuation == query.continuation {
-            return Err(invalid_response("the listing does not advance"));
+            return Err(invalid_response(
+                "the listing returned the same continuation marker twice",
+            ));
         }
         Ok(listing)
     }
 }
 
-fn parse(xml: &str, with_versions: bool) -> Option<Listing> {
+fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
     let root = if with_versions {
         "ListVersionsResult"
     } else {
@@ -89,7 +91,7 @@ fn parse(xml: &str, with_versions: bool) -> Option<Listing> {
         return None;
     }
     let is_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
-    let key_text = |entry: &str, name: &str| {
+    let decode_key = |entry: &str, name: &str| {
         let text = element_text(entry, name)?;
         if is_encoded {
             percent_decode(&text, true)
@@ -98,37 +100,42 @@ fn parse(xml: &str, with_versions: bool) -> Option<Listing> {
         }
     };
     let parse_version = |(name, entry): (&str, &str)| {
-        let text = |name: &str| element_text(entry, name);
+        let child_text = |name: &str| element_text(entry, name);
         let is_marker = name == "DeleteMarker";
         Some(ListedVersion {
-            key: key_text(entry, "Key")?,
-            version_id: text("VersionId")
+            key: decode_key(entry, "Key")?,
+            version_id: child_text("VersionId")
                 .filter(|id| !id.is_empty())
                 .unwrap_or_else(|| "null".to_owned()),
-            is_latest: text("IsLatest").is_none_or(|flag| flag == "true"),
+            is_latest: child_text("IsLatest").is_none_or(|flag| flag == "true"),
             is_marker,
             size: if is_marker {
                 0
             } else {
-                text("Size")?.parse().ok()?
+                child_text("Size")?.parse().ok()?
             },
-            etag: text("ETag")
+            etag: child_text("ETag")
                 .and_then(|etag| parse_etag(etag.trim_matches('"')))
                 .filter(|_| !is_marker),
-            modified_ms: parse_iso_date(&text("LastModified")?)?,
+            modified_ms: parse_iso_date(&child_text("LastModified")?)?,
         })
     };
     let entries = elements_of(xml, ["Contents", "Version", "DeleteMarker"]);
     let mut versions: Vec<ListedVersion> = entries.map(parse_version).collect::<Option<_>>()?;
     // Some stores list all delete markers after all versions.
-    let age = |version: &ListedVersion| (!version.is_latest, Reverse(version.modified_ms));
-    versions.sort_by(|a, b| a.key.cmp(&b.key).then(age(a).cmp(&age(b))));
-    let prefixes = elements(xml, "CommonPrefixes").map(|entry| key_text(entry, "Prefix"));
+    let newest_first_key =
+        |version: &ListedVersion| (!version.is_latest, Reverse(version.modified_ms));
+    versions.sort_by(|a, b| {
+        a.key
+            .cmp(&b.key)
+            .then(newest_first_key(a).cmp(&newest_first_key(b)))
+    });
+    let prefixes = elements(xml, "CommonPrefixes").map(|entry| decode_key(entry, "Prefix"));
     let mut continuation = Vec::new();
     match element_text(xml, "IsTruncated")?.as_str() {
         "false" => {}
         _ if with_versions => {
-            continuation.push(("key-marker", key_text(xml, "NextKeyMarker")?));
+            continuation.push(("key-marker", decode_key(xml, "NextKeyMarker")?));
             let version_marker =
                 element_text(xml, "NextVersionIdMarker").filter(|id| !id.is_empty());
             continuation.extend(version_marker.map(|id| ("version-id-marker", id)));
@@ -158,7 +165,7 @@ mod tests {
 
     #[test]
     fn delete_markers_are_sorted_into_the_history() {
-        let listing = parse(PAGE, true).unwrap();
+        let listing = parse_listing(PAGE, true).unwrap();
         let history: Vec<_> = listing
             .versions
             .iter()
@@ -175,14 +182,14 @@ mod tests {
     }
 
     #[test]
-    fn damaged_page_is_not_taken_for_an_empty_one() {
+    fn malformed_page_is_not_parsed_as_empty() {
         for xml in [
             "",
             "<html></html>",
             &PAGE.replace("</ListVersionsResult>", ""),
             &PAGE.replace(">3<", ">x<"),
         ] {
-            assert_eq!(parse(xml, true), None, "{xml}");
+            assert_eq!(parse_listing(xml, true), None, "{xml}");
         }
     }
 }

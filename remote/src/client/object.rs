@@ -10,17 +10,17 @@ use tenfour_ops::{checksum, encoded_words};
 use tenfour_types::xml::{element_text, elements, has_root};
 use tenfour_types::{Attributes, Checksum, ChecksumKind, ETag, Headers};
 
-/// What the headers of a GET or HEAD response say about an object.
+/// An object's metadata, parsed from the headers of a GET or HEAD response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectHead {
     /// `None` if the ETag is not in S3's usual format.
     pub etag: Option<ETag>,
     /// Standard headers and user metadata.
     pub headers: Headers,
-    /// Retention, legal hold and storage class. Tags need a request of their own.
+    /// Retention, legal hold and storage class. Tags must be fetched with a separate request.
     pub attributes: Attributes,
     pub has_tags: bool,
-    /// Sent only if the request has `x-amz-checksum-mode: ENABLED`.
+    /// Empty unless the request had `x-amz-checksum-mode: ENABLED`.
     pub checksums: Vec<Checksum>,
     pub is_encrypted: bool,
 }
@@ -43,14 +43,15 @@ impl ObjectHead {
                 value = encoded_words::decode(&value).into_owned();
             }
             let header = (name.to_owned(), value);
-            // A class that exists only in the other store, such as a MinIO tier, becomes the default.
+            // Drop an unknown storage class, such as a MinIO tier, so that the object gets the
+            // default class.
             if name != STORAGE_CLASS_HEADER
                 || attributes::parse_attributes(&Headers(vec![header.clone()])).is_ok()
             {
                 headers.0.push(header);
             }
         }
-        // `split` would drop a retention that it cannot parse.
+        // Validate first, because `split` silently drops retention headers that it cannot parse.
         attributes::parse_attributes(&headers)
             .map_err(|error| invalid_response(error.message()))?;
         let (headers, attributes) = attributes::split(headers);

@@ -1,7 +1,7 @@
 //! Copies one version from the source, and verifies it before it is committed.
 //!
-//! A multipart object is copied part by part, so that it keeps its part boundaries and its ETag can
-//! be recomputed. A crash leaves an upload behind, which `Import::abort_uploads` removes.
+//! A multipart object is copied one part at a time, so that it keeps its part boundaries and its
+//! ETag can be recomputed. A crash leaves an upload behind, which `Import::abort_uploads` removes.
 
 use super::history::SourceVersion;
 use super::pace::Pace;
@@ -35,15 +35,15 @@ pub(super) enum CopyOutcome {
     Unverified,
 }
 
-/// One version at the source.
-pub(super) struct Original<'a> {
+/// Reads or copies one version of an object at the source.
+pub(super) struct SourceObject<'a> {
     pub(super) import: &'a Import,
     pub(super) client: &'a RemoteClient,
     pub(super) key: &'a ObjectKey,
     pub(super) version: SourceVersion,
 }
 
-impl Original<'_> {
+impl SourceObject<'_> {
     fn version_id(&self) -> Option<String> {
         self.import
             .settings
@@ -51,7 +51,7 @@ impl Original<'_> {
             .then(|| self.version.id.to_string())
     }
 
-    /// Starts a GET or HEAD, which fails if the object has changed since it was listed.
+    /// Builds a GET or HEAD request that fails if the object has changed since it was listed.
     pub(super) fn request(&self, method: Method) -> Request<'_> {
         let request = self
             .client
@@ -64,7 +64,7 @@ impl Original<'_> {
         }
     }
 
-    /// Fetches the tags, if the object has any.
+    /// Fetches the object's tags into `head`, if it has any.
     pub(super) async fn add_tags(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
             let (bucket, version_id) = (&self.import.settings.bucket, self.version_id());
@@ -76,7 +76,8 @@ impl Original<'_> {
         Ok(())
     }
 
-    /// Copies the version. Succeeds too if it is already here, or its key has a tombstone.
+    /// Copies the version. Also succeeds if the version has already been imported, or if its key
+    /// has a tombstone.
     pub(super) async fn copy(&self, pace: &Pace) -> Result<CopyOutcome, ImportError> {
         let result = match self.version.etag.and_then(|etag| etag.parts) {
             _ if self.version.is_marker => {
@@ -85,7 +86,7 @@ impl Original<'_> {
                     .await?;
                 Ok(CopyOutcome::Verified)
             }
-            Some(part_count) if self.has_parts(part_count).await? => {
+            Some(part_count) if self.can_read_parts(part_count).await? => {
                 self.copy_parts(part_count, pace).await
             }
             _ => self.copy_whole(pace).await,
@@ -98,9 +99,9 @@ impl Original<'_> {
         }
     }
 
-    /// Whether the source serves the parts. Some stores ignore `partNumber`, and some keep a
-    /// multipart ETag on a copy that has no parts.
-    async fn has_parts(&self, part_count: u32) -> Result<bool, RemoteError> {
+    /// Whether the source can return the object's parts individually. Some stores ignore
+    /// `partNumber`, and some keep a multipart ETag on a copy that has no parts.
+    async fn can_read_parts(&self, part_count: u32) -> Result<bool, RemoteError> {
         if part_count == 1 || part_count > PARTS_MAX {
             return Ok(part_count == 1);
         }
@@ -129,8 +130,9 @@ impl Original<'_> {
         }
     }
 
-    /// Returns the headers to store, with all attributes and the identity, and their encryption.
-    async fn prepare(
+    /// Returns the headers to store with the copy, and the encryption to apply to it. The headers
+    /// include all attributes and the version's identity.
+    async fn prepare_headers_and_encryption(
         &self,
         head: &mut ObjectHead,
     ) -> Result<(Headers, WriteEncryption), ImportError> {
@@ -138,7 +140,7 @@ impl Original<'_> {
         let mut headers = attributes::join(head.headers.clone(), &head.attributes);
         if headers.bytes() > HEADERS_BYTES_MAX {
             return Err(ImportError::Rejected(format!(
-                "its metadata and tags exceed {HEADERS_BYTES_MAX} bytes"
+                "the object's metadata and tags exceed {HEADERS_BYTES_MAX} bytes"
             )));
         }
         attributes::parse_attributes(&headers)
@@ -154,8 +156,8 @@ impl Original<'_> {
         Ok((headers, encryption))
     }
 
-    fn expectation(&self, head: &ObjectHead) -> Expectation {
-        Expectation {
+    fn expected_digests(&self, head: &ObjectHead) -> ExpectedDigests {
+        ExpectedDigests {
             etag: self.version.etag,
             is_etag_md5: !head.is_encrypted && !self.import.settings.has_opaque_etags,
             checksums: head.checksums.clone(),
@@ -165,21 +167,21 @@ impl Original<'_> {
     async fn copy_whole(&self, pace: &Pace) -> Result<CopyOutcome, ImportError> {
         if self.version.size > PUT_BYTES_MAX {
             return Err(ImportError::Rejected(
-                "it is larger than 5 GiB and has no parts; upload it again in parts".to_owned(),
+                "the object is larger than 5 GiB and cannot be read in parts; re-upload it to the source as a multipart upload".to_owned(),
             ));
         }
         let _permit = pace.admit(self.version.size).await;
         let response = self.request(Method::GET).send().await?;
         let mut head = ObjectHead::parse(&response)?;
-        let (headers, encryption) = self.prepare(&mut head).await?;
-        let expectation = self.expectation(&head);
+        let (headers, encryption) = self.prepare_headers_and_encryption(&mut head).await?;
+        let expected_digests = self.expected_digests(&head);
         let mut download = Download::new(
             response,
             self.version.size,
-            expectation.checksum_kinds(),
+            expected_digests.checksum_kinds(),
             pace,
         );
-        download.expectation = Some(expectation);
+        download.expected_digests = Some(expected_digests);
         let destination = Destination::Object {
             key: self.key.clone(),
             headers,
@@ -208,7 +210,7 @@ impl Original<'_> {
 
     async fn copy_parts(&self, part_count: u32, pace: &Pace) -> Result<CopyOutcome, ImportError> {
         let mut head = ObjectHead::parse(&self.request(Method::HEAD).send().await?)?;
-        let (headers, encryption) = self.prepare(&mut head).await?;
+        let (headers, encryption) = self.prepare_headers_and_encryption(&mut head).await?;
         let upload = Mutex::new(None);
         let create_upload = |bucket: &AuthorizedBucket, command_id| {
             *upload.lock() = Some(UploadId(command_id));
@@ -227,28 +229,28 @@ impl Original<'_> {
         let upload = upload
             .into_inner()
             .ok_or_else(|| OpError::unexpected("CreateUpload"))?;
-        let expectation = self.expectation(&head);
+        let expected_digests = self.expected_digests(&head);
         let result = async {
             let parts: Vec<_> = futures::stream::iter(1..=part_count)
                 .map(|number| {
                     self.copy_part(
                         (upload, number, part_count),
                         &encryption,
-                        expectation.checksum_kinds(),
+                        expected_digests.checksum_kinds(),
                         pace,
                     )
                 })
                 .buffered(CONCURRENT_PARTS)
                 .try_collect()
                 .await?;
-            self.complete(upload, &parts, headers, &encryption, &expectation)
+            self.complete_upload(upload, &parts, headers, &encryption, &expected_digests)
                 .await
         }
         .await;
         if result.is_err()
             && let Err(error) = self.import.abort_upload(self.key, upload).await
         {
-            tracing::debug!(%error, "failed to abort an import's upload; it is aborted when the import ends");
+            tracing::debug!(%error, "failed to abort a multipart upload of an import; will retry when the import ends");
         }
         result
     }
@@ -284,23 +286,23 @@ impl Original<'_> {
         ))
     }
 
-    async fn complete(
+    async fn complete_upload(
         &self,
         upload: UploadId,
         parts: &[(PartRef, BodySummary)],
         headers: Headers,
         encryption: &WriteEncryption,
-        expectation: &Expectation,
+        expected_digests: &ExpectedDigests,
     ) -> Result<CopyOutcome, ImportError> {
         if parts.iter().map(|(part, _)| part.bytes).sum::<u64>() != self.version.size {
             return Err(ImportError::Rejected(
-                "the sizes of its parts do not add up to its size".to_owned(),
+                "the object's part sizes at the source do not add up to its total size".to_owned(),
             ));
         }
         let etag = checksum::multipart_etag(parts.iter().map(|(_, summary)| summary.etag));
         // Not every store says whether a checksum is composite, so both kinds are computed.
-        let mut candidates = Vec::new();
-        for kind in expectation.checksum_kinds() {
+        let mut computed_checksums = Vec::new();
+        for kind in expected_digests.checksum_kinds() {
             let part_checksums: Vec<_> = parts
                 .iter()
                 .map(|(part, summary)| {
@@ -314,13 +316,13 @@ impl Original<'_> {
                 })
                 .collect();
             if checksum::is_combinable(kind) {
-                candidates.extend(checksum::from_parts(kind, true, &part_checksums));
+                computed_checksums.extend(checksum::from_parts(kind, true, &part_checksums));
             }
-            candidates.extend(checksum::from_parts(kind, false, &part_checksums));
+            computed_checksums.extend(checksum::from_parts(kind, false, &part_checksums));
         }
-        let (checksums, outcome) = expectation.verify(etag, candidates)?;
+        let (checksums, outcome) = expected_digests.verify(etag, computed_checksums)?;
         let (headers, attributes): (Headers, Attributes) = attributes::split(headers);
-        let place_version = |bucket: &AuthorizedBucket, version| {
+        let build_command = |bucket: &AuthorizedBucket, version| {
             let body = Body::Parts {
                 upload,
                 parts: parts.iter().map(|(part, _)| *part).collect(),
@@ -347,7 +349,7 @@ impl Original<'_> {
         };
         self.import
             .backend
-            .commit(&encryption.guard(self.import), self.key, &place_version)
+            .commit(&encryption.guard(self.import), self.key, &build_command)
             .await?;
         Ok(outcome)
     }
@@ -359,14 +361,14 @@ impl Import {
         key: &ObjectKey,
         upload: UploadId,
     ) -> Result<(), OpError> {
-        let abort = |bucket: &AuthorizedBucket, _| IndexCommand::AbortUpload {
+        let build_abort_command = |bucket: &AuthorizedBucket, _| IndexCommand::AbortUpload {
             bucket: bucket.id,
             key: key.clone(),
             upload,
         };
         match self
             .backend
-            .commit(&CleanupAccess(&self.bucket), key, &abort)
+            .commit(&CleanupAccess(&self.bucket), key, &build_abort_command)
             .await
         {
             Ok(_) | Err(OpError::NoSuchUpload) => Ok(()),
@@ -379,19 +381,22 @@ fn content_length(response: &Response) -> Result<u64, RemoteError> {
     let length = response
         .header("content-length")
         .and_then(|length| length.parse().ok());
-    length.ok_or_else(|| RemoteError::InvalidResponse("there is no Content-Length".to_owned()))
+    length.ok_or_else(|| {
+        RemoteError::InvalidResponse("the Content-Length header is missing".to_owned())
+    })
 }
 
-/// What the source says about an object's data.
-struct Expectation {
+/// The ETag and checksums that the source reports for an object.
+struct ExpectedDigests {
     etag: Option<ETag>,
-    /// Whether a different MD5 proves that the data is damaged.
+    /// Whether the ETag is derived from the data's MD5, so that a mismatch means corruption.
     is_etag_md5: bool,
     checksums: Vec<Checksum>,
 }
 
-impl Expectation {
-    /// Returns the checksums to compute. Without any, an object gets the default of every PUT.
+impl ExpectedDigests {
+    /// Returns the checksums to compute. If the source reports none, returns the default for a PUT,
+    /// CRC-64/NVME.
     fn checksum_kinds(&self) -> Vec<ChecksumKind> {
         match self.checksums.is_empty() {
             true => vec![ChecksumKind::Crc64Nvme],
@@ -407,46 +412,48 @@ impl Expectation {
     fn verify(
         &self,
         etag: ETag,
-        mut candidates: Vec<Checksum>,
+        mut computed_checksums: Vec<Checksum>,
     ) -> Result<(Vec<Checksum>, CopyOutcome), ImportError> {
-        let mismatch = |name: &str| {
-            ImportError::Rejected(format!("its data does not match its {name} at the source"))
+        let mismatch_error = |name: &str| {
+            ImportError::Rejected(format!(
+                "the downloaded data does not match its {name} at the source"
+            ))
         };
         // Without the part boundaries, neither a multipart ETag nor a composite checksum can be computed.
-        let has_same_parts = self
+        let has_same_part_count = self
             .etag
             .is_some_and(|expected| expected.parts == etag.parts);
         let mut checksums = Vec::new();
         for expected in &self.checksums {
-            match candidates.iter().find(|candidate| {
+            match computed_checksums.iter().find(|candidate| {
                 (candidate.kind, &candidate.value) == (expected.kind, &expected.value)
             }) {
                 Some(checksum) => checksums.push(checksum.clone()),
-                None if expected.parts.is_some() && !has_same_parts => {}
-                None => return Err(mismatch(checksum::name(expected.kind))),
+                None if expected.parts.is_some() && !has_same_part_count => {}
+                None => return Err(mismatch_error(checksum::name(expected.kind))),
             }
         }
         if !checksums.is_empty() {
             return Ok((checksums, CopyOutcome::Verified));
         }
-        candidates.truncate(1);
+        computed_checksums.truncate(1);
         match self.etag == Some(etag) {
-            true => Ok((candidates, CopyOutcome::Verified)),
-            false if self.is_etag_md5 && has_same_parts => Err(mismatch("ETag")),
-            false => Ok((candidates, CopyOutcome::Unverified)),
+            true => Ok((computed_checksums, CopyOutcome::Verified)),
+            false if self.is_etag_md5 && has_same_part_count => Err(mismatch_error("ETag")),
+            false => Ok((computed_checksums, CopyOutcome::Unverified)),
         }
     }
 }
 
-/// A response body as the source of a PUT.
+/// Feeds the body of a GET response from the source into a local PUT.
 struct Download<'a> {
     response: Response,
     size: u64,
     chunk: Bytes,
     hashers: Option<Hashers>,
     pace: &'a Pace,
-    /// `None` for a part, which is verified with the whole object.
-    expectation: Option<Expectation>,
+    /// `None` for a part, because parts are verified together when the upload is completed.
+    expected_digests: Option<ExpectedDigests>,
     outcome: CopyOutcome,
     /// The cause of a failure, which `SourceError` cannot express.
     error: Option<ImportError>,
@@ -465,24 +472,25 @@ impl<'a> Download<'a> {
             chunk: Bytes::new(),
             hashers: Some(Hashers::new(checksum_kinds)),
             pace,
-            expectation: None,
+            expected_digests: None,
             outcome: CopyOutcome::Unverified,
             error: None,
         }
     }
 
-    fn fail(&mut self, error: impl Into<ImportError>) -> SourceError {
+    fn record_failure(&mut self, error: impl Into<ImportError>) -> SourceError {
         self.error = Some(error.into());
         SourceError::Truncated
     }
 
-    /// Receives the next chunk if the last is used up. The chunk stays empty at the end of the body.
-    async fn fill(&mut self) -> Result<(), SourceError> {
+    /// Receives the next chunk if the current one has been consumed. `self.chunk` stays empty at
+    /// the end of the body.
+    async fn fill_chunk(&mut self) -> Result<(), SourceError> {
         while self.chunk.is_empty() {
             match self.response.next_chunk().await {
                 Ok(Some(chunk)) => self.chunk = chunk,
                 Ok(None) => break,
-                Err(error) => return Err(self.fail(error)),
+                Err(error) => return Err(self.record_failure(error)),
             }
             self.pace.consume(self.chunk.len()).await;
         }
@@ -497,10 +505,10 @@ impl Source for Download<'_> {
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        self.fill().await?;
+        self.fill_chunk().await?;
         if self.chunk.is_empty() {
-            return Err(self.fail(RemoteError::InvalidResponse(
-                "the object is shorter than listed".to_owned(),
+            return Err(self.record_failure(RemoteError::InvalidResponse(
+                "the object is shorter than its size in the source's listing".to_owned(),
             )));
         }
         let bytes = self.chunk.split_to(self.chunk.len().min(buffer.len()));
@@ -521,10 +529,10 @@ impl Source for Download<'_> {
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         // Reading to the end also returns the connection to the pool.
-        self.fill().await?;
+        self.fill_chunk().await?;
         if !self.chunk.is_empty() {
-            return Err(self.fail(RemoteError::InvalidResponse(
-                "the object is longer than listed".to_owned(),
+            return Err(self.record_failure(RemoteError::InvalidResponse(
+                "the object is longer than its size in the source's listing".to_owned(),
             )));
         }
         let etag = digests
@@ -535,10 +543,10 @@ impl Source for Download<'_> {
             .take()
             .map(|hashers| hashers.finish(&digests))
             .unwrap_or_default();
-        if let Some(expectation) = self.expectation.take() {
-            (checksums, self.outcome) = expectation
+        if let Some(expected_digests) = self.expected_digests.take() {
+            (checksums, self.outcome) = expected_digests
                 .verify(etag, checksums)
-                .map_err(|error| self.fail(error))?;
+                .map_err(|error| self.record_failure(error))?;
         }
         Ok(BodySummary { etag, checksums })
     }
@@ -549,7 +557,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_must_match_what_the_source_can_vouch_for() {
+    fn data_is_verified_against_source_checksums_or_etag() {
         let etag = |byte, parts| ETag {
             md5: [byte; 16],
             parts,
@@ -568,12 +576,12 @@ mod tests {
             (etag(2, None), true, vec![crc(1)], verified),
             (etag(1, None), true, vec![crc(2)], None),
         ] {
-            let expectation = Expectation {
+            let expected_digests = ExpectedDigests {
                 etag: Some(source_etag),
                 is_etag_md5,
                 checksums,
             };
-            let outcome = expectation
+            let outcome = expected_digests
                 .verify(etag(1, None), vec![crc(1)])
                 .ok()
                 .map(|(_, outcome)| outcome);

@@ -1,15 +1,17 @@
-//! Reads the source key by key, and gives each version its id here.
+//! Lists the source bucket key by key, and assigns each version its local version id.
 
 use super::{Import, ImportError};
 use crate::client::{ListQuery, ListedVersion, Listing, RemoteError};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
 
-/// The low bits of an imported version's order, which tell apart versions of the same millisecond.
-const TIE_BITS: u32 = 16;
-/// Size of the first page when one key is looked up. The rest of it is other keys, and is wasted.
+/// Number of low bits in an imported version's `order` (its sort position) that distinguish
+/// versions with the same millisecond timestamp.
+const TIE_BREAK_BITS: u32 = 16;
+/// Size of the first listing page when one key is looked up. It is small, because entries for other
+/// keys are discarded.
 const FIRST_PAGE_ENTRIES: u32 = 8;
-/// Maximum number of versions of one key, whose history is held in memory.
+/// Maximum number of versions per key. A key's whole history is held in memory.
 const VERSIONS_MAX: usize = 1_000_000;
 
 /// A version or delete marker at the source.
@@ -20,7 +22,7 @@ pub(super) struct SourceVersion {
     pub(super) size: u64,
     pub(super) etag: Option<ETag>,
     pub(super) modified_ms: u64,
-    /// The time of the next newer version; 0 for the newest.
+    /// Modification time of the next newer version; 0 for the newest.
     pub(super) replaced_ms: u64,
 }
 
@@ -32,8 +34,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// The order comes from the timestamps, so every gateway gives a version the same one, and a
-    /// version that the source gets later is placed above those already copied.
+    /// Derives each version's `order` from its timestamp, so that all gateways compute the same
+    /// value. A version written to the source later sorts as newer than those already copied.
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
@@ -49,11 +51,12 @@ impl History {
             } = *listed_version;
             let foreign_id: ForeignId = version_id.parse().map_err(|_| {
                 ImportError::Rejected(
-                    "the source's version ids are not 16 to 46 URL-safe characters".to_owned(),
+                    "unsupported version id at the source: expected 16 to 46 URL-safe characters"
+                        .to_owned(),
                 )
             })?;
             let order = (modified_ms + 1)
-                .saturating_mul(1 << TIE_BITS)
+                .saturating_mul(1 << TIE_BREAK_BITS)
                 .min(newer_order)
                 .saturating_sub(1);
             versions.push(SourceVersion {
@@ -83,7 +86,7 @@ impl History {
 #[derive(Default)]
 pub(super) struct SourcePage {
     pub(super) histories: Vec<History>,
-    /// Keys that cannot be represented here, with the reasons.
+    /// Keys that this cluster cannot store, each with the reason.
     pub(super) rejected_keys: Vec<(String, ImportError)>,
     pub(super) prefixes: Vec<String>,
     /// The listing is complete up to this key or prefix; `None` on the last page.
@@ -99,12 +102,12 @@ impl SourcePage {
     }
 }
 
-/// A listing of the source whose pages never divide a key's history.
+/// A listing of the source whose pages never split a key's history.
 pub(super) struct SourceScan<'a> {
     import: &'a Import,
     query: ListQuery,
     /// Versions of the last key seen, which may continue on the next page.
-    held_versions: Vec<ListedVersion>,
+    pending_versions: Vec<ListedVersion>,
 }
 
 impl<'a> SourceScan<'a> {
@@ -114,7 +117,7 @@ impl<'a> SourceScan<'a> {
         Self {
             import,
             query,
-            held_versions: Vec::new(),
+            pending_versions: Vec::new(),
         }
     }
 
@@ -131,7 +134,7 @@ impl<'a> SourceScan<'a> {
         )
     }
 
-    /// Must not be called again after the last page.
+    /// Returns the next page. Must not be called again after the last page.
     pub(super) async fn next_page(&mut self) -> Result<SourcePage, ImportError> {
         loop {
             let Listing {
@@ -139,32 +142,37 @@ impl<'a> SourceScan<'a> {
                 mut prefixes,
                 continuation,
             } = self.import.list_source(&self.query).await?;
-            let is_new = |key: &String| self.query.after.as_ref().is_none_or(|after| key > after);
-            prefixes.retain(is_new);
-            let mut complete_versions = std::mem::take(&mut self.held_versions);
-            complete_versions.extend(versions.into_iter().filter(|version| is_new(&version.key)));
-            let is_last = continuation.is_empty();
+            let is_after_start =
+                |key: &String| self.query.after.as_ref().is_none_or(|after| key > after);
+            prefixes.retain(is_after_start);
+            let mut complete_versions = std::mem::take(&mut self.pending_versions);
+            complete_versions.extend(
+                versions
+                    .into_iter()
+                    .filter(|version| is_after_start(&version.key)),
+            );
+            let is_last_page = continuation.is_empty();
             self.query.continuation = continuation;
-            if !is_last
+            if !is_last_page
                 && self.query.with_versions
                 && let Some(last_key) = complete_versions.last().map(|version| version.key.clone())
                 && prefixes.last().is_none_or(|prefix| *prefix < last_key)
             {
                 let complete_count =
                     complete_versions.partition_point(|version| version.key < last_key);
-                self.held_versions = complete_versions.split_off(complete_count);
-                check_history_length(&self.held_versions)?;
+                self.pending_versions = complete_versions.split_off(complete_count);
+                check_history_length(&self.pending_versions)?;
             }
             let last_entry = complete_versions
                 .last()
                 .map(|version| &version.key)
                 .max(prefixes.last());
-            if last_entry.is_none() && !is_last {
+            if last_entry.is_none() && !is_last_page {
                 self.query.limit = LIST_KEYS_MAX as u32;
                 continue;
             }
             let mut page = SourcePage {
-                end: last_entry.filter(|_| !is_last).cloned(),
+                end: last_entry.filter(|_| !is_last_page).cloned(),
                 prefixes,
                 ..SourcePage::default()
             };
@@ -181,8 +189,9 @@ impl<'a> SourceScan<'a> {
 }
 
 impl Import {
-    /// Returns one key's history, which is empty if the source does not have the key. S3 has no
-    /// request for that, but a key sorts first among those that it is a prefix of.
+    /// Returns one key's history, which is empty if the source does not have the key. S3 cannot
+    /// list a single key, so this lists with the key as the prefix: the key's own versions come
+    /// first.
     pub(super) async fn history(&self, key: &ObjectKey) -> Result<History, ImportError> {
         let mut query = ListQuery {
             with_versions: self.settings.is_versioned,
@@ -257,7 +266,7 @@ fn check_history_length(versions: &[ListedVersion]) -> Result<(), ImportError> {
 mod tests {
     use super::*;
 
-    fn ids(timestamps_ms: &[u64]) -> Vec<VersionId> {
+    fn version_ids(timestamps_ms: &[u64]) -> Vec<VersionId> {
         let listed_version = |(index, &modified_ms)| ListedVersion {
             key: "k".to_owned(),
             version_id: format!("{:020}", timestamps_ms.len() - index),
@@ -281,12 +290,12 @@ mod tests {
     }
 
     #[test]
-    fn order_follows_the_listing_even_if_timestamps_do_not() {
-        assert!(ids(&[7, 7, 9, 3]).is_sorted_by(|newer, older| newer.order > older.order));
+    fn version_order_follows_listing_despite_unordered_timestamps() {
+        assert!(version_ids(&[7, 7, 9, 3]).is_sorted_by(|newer, older| newer.order > older.order));
     }
 
     #[test]
-    fn newer_version_at_the_source_leaves_the_order_of_older_ones() {
-        assert_eq!(ids(&[8, 7, 7, 3])[1..], ids(&[7, 7, 3]));
+    fn new_source_version_does_not_change_order_of_older_versions() {
+        assert_eq!(version_ids(&[8, 7, 7, 3])[1..], version_ids(&[7, 7, 3]));
     }
 }

@@ -1,7 +1,8 @@
-//! Listings that merge the source's with this cluster's.
+//! Merges the source bucket's listing with the local listing during an import.
 //!
-//! The order of the reads matters: first the source, then the state of its keys, and this cluster's
-//! page last. A key that is left out because it has arrived is then certain to be in that page.
+//! The order of the reads matters: first the source page, then the import state of its keys, then
+//! the local page. If a source key is omitted because it has already been imported, the local page
+//! is then guaranteed to include it.
 
 use super::history::{History, SourceScan, SourceVersion};
 use super::{Import, ImportError};
@@ -16,14 +17,16 @@ use tenfour_types::{
     Attributes, CommandId, ConfigVersion, ETag, LeaseId, ObjectKey, VersionId, VersionRef,
 };
 
-/// Number of source pages after which a page is returned even though it is not full.
-const FILLING_PAGES_MAX: usize = 4;
-/// Number of source pages with only deleted keys after which a listing fails.
+/// After reading this many source pages, a listing returns its entries even if its page is not
+/// full.
+const SOURCE_PAGES_PER_RESPONSE_MAX: usize = 4;
+/// A listing fails after reading this many source pages that contain only locally deleted keys.
 const EMPTY_PAGES_MAX: usize = 1000;
 /// Number of source pages that are searched for a live key under a common prefix. If they have only
 /// deleted keys, the prefix is listed anyway.
 const PROBED_PAGES_MAX: usize = 10;
 
+/// The configuration version, the entries, and whether more entries follow.
 type Page<E> = (ConfigVersion, Vec<E>, bool);
 
 /// An entry of an object or version listing.
@@ -33,7 +36,7 @@ trait Entry: Clone + Send + Sync {
     /// Returns the key or common prefix, and the version.
     fn position(&self) -> (&str, VersionId);
     fn prefix(prefix: String) -> Self;
-    /// Returns the entries for a source key that are not deleted or replaced here.
+    /// Returns the entries for a source key that have not been deleted or replaced locally.
     fn from_source(history: &History, state: ImportedKey) -> Vec<Self>;
     async fn list_local(
         import: &Import,
@@ -61,7 +64,7 @@ impl Entry for ListEntry {
         let to_entry = |version: &SourceVersion| Self::Object {
             key: history.key.to_string(),
             size: version.size,
-            etag: etag(version),
+            etag: etag_or_zero(version),
             modified_ms: version.modified_ms,
             checksums: Vec::new(),
         };
@@ -116,7 +119,7 @@ impl Entry for VersionListEntry {
                 key: history.key.to_string(),
                 is_latest: index == 0 && !state.has_versions,
                 size: version.size,
-                etag: etag(version),
+                etag: etag_or_zero(version),
                 modified_ms: version.modified_ms,
                 checksums: Vec::new(),
                 version: CommandId {
@@ -244,12 +247,12 @@ impl Import {
             let (config_version, local_entries, has_more) =
                 E::list_local(self, request.clone()).await?;
             for (prefix, has_deletions) in page.prefixes.into_iter().zip(state.has_deletions) {
-                let is_listed_here = || {
+                let is_listed_locally = || {
                     local_entries
                         .iter()
                         .any(|entry| entry.position().0 == prefix)
                 };
-                if !has_deletions || is_listed_here() || self.has_live_key::<E>(&prefix).await? {
+                if !has_deletions || is_listed_locally() || self.has_live_key::<E>(&prefix).await? {
                     source_entries.push(E::prefix(prefix));
                 }
             }
@@ -260,13 +263,13 @@ impl Import {
             );
             if page.end.is_none()
                 || entries.len() == limit
-                || (page_count >= FILLING_PAGES_MAX && !entries.is_empty())
+                || (page_count >= SOURCE_PAGES_PER_RESPONSE_MAX && !entries.is_empty())
             {
                 return Ok((config_version, entries, has_more));
             }
         }
         Err(ImportError::Rejected(
-            "too many deleted keys are still at the source; list with a longer prefix".to_owned(),
+            "the listing skipped too many deleted keys that still exist at the import source; list with a longer prefix".to_owned(),
         ))
     }
 
@@ -306,17 +309,17 @@ impl Import {
     }
 }
 
-fn etag(version: &SourceVersion) -> ETag {
+fn etag_or_zero(version: &SourceVersion) -> ETag {
     version.etag.unwrap_or(ETag {
         md5: [0; 16],
         parts: None,
     })
 }
 
-/// Merges both sides up to where both are complete. Of two entries for the same version, this
-/// cluster's counts. Returns whether more entries follow.
+/// Merges the local and source entries, up to the last position that both listings cover. If both
+/// have a version, the local entry wins. Returns the entries, and whether more follow.
 fn merge<E: Entry>(
-    (local_entries, has_more_here): (Vec<E>, bool),
+    (local_entries, has_more_local): (Vec<E>, bool),
     (source_entries, source_end): (&[E], Option<&str>),
     limit: usize,
 ) -> (Vec<E>, bool) {
@@ -324,25 +327,28 @@ fn merge<E: Entry>(
         let (key, id) = entry.position();
         (key, Reverse(id))
     }
-    let local_end = local_entries.last().filter(|_| has_more_here).map(sort_key);
+    let local_end = local_entries
+        .last()
+        .filter(|_| has_more_local)
+        .map(sort_key);
     let local_versions: HashSet<_> = local_entries
         .iter()
         .map(E::position)
         .map(|(key, id)| (key, id.foreign, id.is_null()))
         .collect();
-    let missing_entries = source_entries.iter().filter(|entry| {
+    let source_only_entries = source_entries.iter().filter(|entry| {
         let (key, id) = entry.position();
         !local_versions.contains(&(key, id.foreign, id.is_null()))
             && local_end.is_none_or(|end| sort_key(*entry) <= end)
     });
     let mut entries: Vec<E> = local_entries
         .iter()
-        .chain(missing_entries)
+        .chain(source_only_entries)
         .filter(|entry| source_end.is_none_or(|end| entry.position().0 <= end))
         .cloned()
         .collect();
     entries.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
-    let has_more = has_more_here || source_end.is_some() || entries.len() > limit;
+    let has_more = has_more_local || source_end.is_some() || entries.len() > limit;
     entries.truncate(limit);
     (entries, has_more)
 }
@@ -360,7 +366,7 @@ mod tests {
 
     #[test]
     fn merged_page_ends_where_either_side_is_incomplete() {
-        for (local, has_more_here, source, source_end, limit, expected, has_more) in [
+        for (local, has_more_local, source, source_end, limit, expected, has_more) in [
             ("ac", false, "bcd", None, 9, "abcd", false),
             ("ac", true, "bd", None, 9, "abc", true),
             ("ad", false, "b", Some("c"), 9, "ab", true),
@@ -368,7 +374,7 @@ mod tests {
         ] {
             assert_eq!(
                 merge(
-                    (entries(local), has_more_here),
+                    (entries(local), has_more_local),
                     (&entries(source), source_end),
                     limit
                 ),

@@ -1,6 +1,6 @@
 //! Brings a key's missing versions here, newest first. Concurrent pulls share each copy.
 
-use super::copy::{CopyOutcome, Original};
+use super::copy::{CopyOutcome, SourceObject};
 use super::history::{History, SourceVersion};
 use super::pace::Pace;
 use super::{Import, ImportError, Imports};
@@ -118,7 +118,7 @@ impl Import {
             }
         };
         let client = self.client().await?;
-        Original {
+        SourceObject {
             import: self,
             client: &client,
             key,

@@ -1,9 +1,10 @@
-//! Reads of versions that have not arrived.
+//! Serves reads of versions that have not been imported yet.
 //!
-//! A small object is copied first and then read here, which costs the source one GET. Anything else
-//! is passed through, so the first byte does not wait for a copy, and is copied in the background.
+//! A small object is copied first and then read locally, which takes one GET at the source. A
+//! larger object is streamed from the source ("passed through") and copied in the background, so
+//! that the first byte does not wait for the copy.
 
-use super::copy::Original;
+use super::copy::SourceObject;
 use super::history::SourceVersion;
 use super::{Import, ImportError};
 use crate::client::{Method, ObjectHead, RemoteError, Response};
@@ -19,23 +20,23 @@ use tenfour_ops::{GroupSelector, OpError};
 use tenfour_types::{Attributes, Body, ETag, Manifest, ObjectKey, VersionRef, Versioning};
 
 const COPY_FIRST_BYTES_MAX: u64 = 1 << 20;
-/// How long a read waits for a small object's copy before it is passed through.
+/// How long a read waits for a small object's copy before it streams the object from the source.
 const COPY_FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Import {
-    /// Serves an authorized read that found nothing here. `None` means that the result is what is
-    /// here now, so the caller must look again.
+    /// Serves an authorized read that found nothing locally. Returns `None` if the local state is
+    /// now authoritative, in which case the caller must repeat the local lookup.
     pub async fn read(
         &self,
         key: &ObjectKey,
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<Option<OpenObject>, ReadError> {
-        let state = self.key_state(key).await.map_err(unavailable)?;
+        let state = self.key_state(key).await.map_err(to_read_error)?;
         if state.has_tombstone || (state.has_versions && version.is_none()) {
             return Ok(None);
         }
-        let mut history = self.history(key).await.map_err(unavailable)?;
+        let mut history = self.history(key).await.map_err(to_read_error)?;
         let is_requested =
             |candidate: &SourceVersion| version.is_none_or(|version| version.matches(candidate.id));
         let Some(position) = history.versions.iter().position(is_requested) else {
@@ -54,7 +55,8 @@ impl Import {
             });
         }
         if range == ReadRange::Head {
-            // Copy nothing: a scan of all keys with HEAD would defeat the job's rate limit.
+            // Copy nothing: otherwise a client that sends a HEAD for every key would bypass the
+            // import job's rate limit.
         } else if history.bytes() > COPY_FIRST_BYTES_MAX {
             self.pull_early(history, state);
         } else if self
@@ -79,33 +81,33 @@ impl Import {
         let (start, end) = requested_range
             .resolve(size)
             .ok_or(ReadError::InvalidRange { size })?;
-        let client = self.client().await.map_err(unavailable)?;
-        let original = Original {
+        let client = self.client().await.map_err(to_read_error)?;
+        let source_object = SourceObject {
             import: self,
             client: &client,
             key,
             version,
         };
         let (request, expected_range) = match requested_range {
-            ReadRange::Head => (original.request(Method::HEAD), Some((0, size))),
+            ReadRange::Head => (source_object.request(Method::HEAD), Some((0, size))),
             ReadRange::Part(number) if !(1..=part_count.unwrap_or(1)).contains(&number) => {
                 return Err(ReadError::NoSuchPart);
             }
             ReadRange::Part(number) if part_count > Some(1) => (
-                original
+                source_object
                     .request(Method::GET)
                     .query("partNumber", &number.to_string()),
                 None,
             ),
-            _ if (start, end) == (0, size) => (original.request(Method::GET), Some((0, size))),
+            _ if (start, end) == (0, size) => (source_object.request(Method::GET), Some((0, size))),
             _ => (
-                original
+                source_object
                     .request(Method::GET)
                     .header("range", &format!("bytes={start}-{}", end - 1)),
                 Some((start, end)),
             ),
         };
-        let response = request.send().await.map_err(unavailable)?;
+        let response = request.send().await.map_err(to_read_error)?;
         let range = match response.header("content-range") {
             Some(text) => parse_content_range(text),
             None => expected_range.map(|_| (0, size)),
@@ -115,13 +117,16 @@ impl Import {
                 range.1 <= size && expected_range.is_none_or(|expected| expected == *range)
             })
             .ok_or_else(|| {
-                unavailable(RemoteError::InvalidResponse(
-                    "it is not the requested range".to_owned(),
+                to_read_error(RemoteError::InvalidResponse(
+                    "the returned byte range differs from the requested range".to_owned(),
                 ))
             })?;
-        let mut head = ObjectHead::parse(&response).map_err(unavailable)?;
-        // Policies may depend on the tags.
-        original.add_tags(&mut head).await.map_err(unavailable)?;
+        let mut head = ObjectHead::parse(&response).map_err(to_read_error)?;
+        // Fetch the tags, because access policies may depend on them.
+        source_object
+            .add_tags(&mut head)
+            .await
+            .map_err(to_read_error)?;
         let manifest = Manifest {
             version: PASSED_THROUGH,
             size,
@@ -144,7 +149,7 @@ impl Import {
         } else {
             range
         };
-        let has_versions = self
+        let is_versioned = self
             .backend
             .config()
             .bucket_settings(self.bucket.id)
@@ -156,7 +161,7 @@ impl Import {
                 id: version.id,
                 ..head.attributes
             },
-            version_id: has_versions.then_some(version.id),
+            version_id: is_versioned.then_some(version.id),
             part_count,
             range,
             transports: Transports::default(),
@@ -167,8 +172,9 @@ impl Import {
         })
     }
 
-    /// Serves an authorized query that found nothing here. Only a query for the parts of an object
-    /// that was passed through can be helped, by copying the object.
+    /// Serves an authorized query that found nothing locally. If the query is for the parts of an
+    /// object that was streamed from the source, copies the object and repeats the query. Any other
+    /// query finds nothing.
     pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,
@@ -190,7 +196,7 @@ impl Import {
     }
 }
 
-fn unavailable(error: impl Into<ImportError>) -> ReadError {
+fn to_read_error(error: impl Into<ImportError>) -> ReadError {
     AccessError::from(error.into()).into()
 }
 
@@ -225,10 +231,12 @@ impl BodyStream for SourceBody {
                 self.remaining_bytes -= chunk.len() as u64;
                 return Some(Ok(chunk));
             }
-            Ok(_) => RemoteError::InvalidResponse("the body has the wrong length".to_owned()),
+            Ok(_) => RemoteError::InvalidResponse(
+                "the body length differs from the expected length".to_owned(),
+            ),
             Err(error) => error,
         };
         self.remaining_bytes = 0;
-        Some(Err(unavailable(error)))
+        Some(Err(to_read_error(error)))
     }
 }

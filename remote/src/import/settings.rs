@@ -1,5 +1,5 @@
-//! Copies a bucket's settings from the source's S3 API to this cluster's, so that they get the same
-//! validation as a client's request.
+//! Copies a bucket's settings from the source to this cluster. They are written through this
+//! cluster's S3 API, so that they get the same validation as a client's request.
 
 use crate::client::{Method, RemoteClient, RemoteError};
 use base64::Engine as _;
@@ -13,25 +13,26 @@ use tenfour_types::{ChecksumKind, Versioning};
 /// A bucket setting.
 struct Setting {
     subresource: &'static str,
-    /// The root element; empty for JSON. Stores that lack a setting may respond with a listing.
+    /// The expected XML root element; empty for JSON. It is checked because a store that does not
+    /// support the setting may return a bucket listing instead.
     root: &'static str,
     /// The setting is in use only if it has this element.
     required_element: &'static str,
-    /// Why the setting is never copied.
-    obstacle: Option<&'static str>,
+    /// The reason why this setting is never copied, or `None` if it can be copied.
+    skip_reason: Option<&'static str>,
 }
 
 const fn setting(
     subresource: &'static str,
     root: &'static str,
     required_element: &'static str,
-    obstacle: Option<&'static str>,
+    skip_reason: Option<&'static str>,
 ) -> Setting {
     Setting {
         subresource,
         root,
         required_element,
-        obstacle,
+        skip_reason,
     }
 }
 
@@ -64,25 +65,29 @@ const OTHER_SETTINGS: [Setting; 12] = [
         "acl",
         "AccessControlPolicy",
         "Grant",
-        Some("its grantees are accounts of the source; use a bucket policy"),
+        Some("the ACL refers to accounts at the source; use a bucket policy instead"),
     ),
     setting(
         "notification",
         "NotificationConfiguration",
         "Event",
-        Some("its targets are the source's; configure targets here, and set it again"),
+        Some(
+            "the notification targets belong to the source; configure targets on this cluster, then recreate the notification rules",
+        ),
     ),
     setting(
         "logging",
         "BucketLoggingStatus",
         "TargetBucket",
-        Some("its target bucket is at the source; set it again"),
+        Some("the log target bucket is at the source; configure logging again on this cluster"),
     ),
     setting(
         "replication",
         "ReplicationConfiguration",
         "Rule",
-        Some("its destinations are the source's; add a remote, and set it again"),
+        Some(
+            "the replication destinations belong to the source; add a remote, then recreate the replication rules",
+        ),
     ),
     setting(
         "website",
@@ -93,15 +98,15 @@ const OTHER_SETTINGS: [Setting; 12] = [
     setting("policy", "", "", None),
 ];
 
-/// What became of a setting that the source has.
+/// The result of copying one of the source bucket's settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct SettingOutcome {
     pub name: &'static str,
-    /// Why it was not carried over; `None` if it was.
+    /// Why the setting was not copied; `None` if it was.
     pub problem: Option<String>,
 }
 
-/// A bucket behind an S3 API.
+/// A bucket, and the S3 client used to access it.
 #[derive(Clone, Copy)]
 pub struct S3Bucket<'a> {
     pub client: &'a RemoteClient,
@@ -128,7 +133,7 @@ impl S3Bucket<'_> {
         };
         let is_in_use = match setting.subresource {
             "policy" => text.trim_start().starts_with('{'),
-            // Every bucket has a grant to its owner.
+            // Every bucket has one grant, to its owner, so only additional grants count.
             "acl" => elements(&text, "Grant").count() > 1,
             _ => {
                 has_root(&text, setting.root)
@@ -155,39 +160,47 @@ impl S3Bucket<'_> {
 }
 
 /// Copies the settings that `existing_settings` lacks. Fails if versioning or object lock cannot be
-/// copied, since the versions need them.
+/// copied, because the imported versions depend on them.
 pub async fn copy_settings(
     source: S3Bucket<'_>,
     target: S3Bucket<'_>,
     existing_settings: &BucketSettings,
 ) -> Result<Vec<SettingOutcome>, RemoteError> {
     let mut outcomes = Vec::new();
-    let mut report = |name, problem: Option<&str>| {
+    let mut record_outcome = |name, problem: Option<&str>| {
         outcomes.push(SettingOutcome {
             name,
             problem: problem.map(str::to_owned),
         });
     };
-    let kept = Some("the bucket already has this setting here");
+    let already_set_reason = Some("the destination bucket already has this setting");
     if let Some(text) = source.get(&VERSIONING).await? {
         let status = element_text(&text, "Status").unwrap_or_default();
         if existing_settings.versioning == Versioning::Off {
             let status = tenfour_types::xml::escape(&status);
             target.put(&VERSIONING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
         }
-        let is_same = existing_settings.versioning == Versioning::Off
+        let has_same_status = existing_settings.versioning == Versioning::Off
             || (existing_settings.versioning == Versioning::Enabled) == (status == "Enabled");
-        report(VERSIONING.subresource, kept.filter(|_| !is_same));
+        record_outcome(
+            VERSIONING.subresource,
+            already_set_reason.filter(|_| !has_same_status),
+        );
         if element_text(&text, "MfaDelete").as_deref() == Some("Enabled") {
-            report("mfa-delete", Some("it is not supported; use object lock"));
+            record_outcome(
+                "mfa-delete",
+                Some("MFA delete is not supported; use object lock instead"),
+            );
         }
         if elements(&text, "ExcludedPrefixes")
             .chain(elements(&text, "ExcludeFolders"))
             .any(|content| content != "false")
         {
-            report(
+            record_outcome(
                 "versioning-exclusions",
-                Some("all keys of a bucket are versioned here"),
+                Some(
+                    "excluding prefixes from versioning is not supported; all keys will be versioned",
+                ),
             );
         }
     }
@@ -195,23 +208,25 @@ pub async fn copy_settings(
         if existing_settings.object_lock.is_none() {
             target.put(&OBJECT_LOCK, text).await?;
         }
-        report(
+        record_outcome(
             OBJECT_LOCK.subresource,
-            kept.filter(|_| existing_settings.object_lock.is_some()),
+            already_set_reason.filter(|_| existing_settings.object_lock.is_some()),
         );
     }
     for setting in &OTHER_SETTINGS {
-        let problem = match (source.get(setting).await, setting.obstacle) {
+        let problem = match (source.get(setting).await, setting.skip_reason) {
             (Ok(None), _) => continue,
             (Err(error), _) if error.is_transient() => return Err(error),
-            (Err(error), _) => Some(format!("failed to read it: {error}")),
-            (Ok(Some(_)), Some(obstacle)) => Some(obstacle.to_owned()),
+            (Err(error), _) => Some(format!(
+                "failed to read the setting from the source: {error}"
+            )),
+            (Ok(Some(_)), Some(skip_reason)) => Some(skip_reason.to_owned()),
             (Ok(Some(_)), None)
                 if existing_settings
                     .documents
                     .contains_key(setting.subresource) =>
             {
-                kept.map(str::to_owned)
+                already_set_reason.map(str::to_owned)
             }
             (Ok(Some(text)), None) => match target.put(setting, text).await {
                 Ok(()) => None,
@@ -223,7 +238,7 @@ pub async fn copy_settings(
                 Err(error) => return Err(error),
             },
         };
-        report(setting.subresource, problem.as_deref());
+        record_outcome(setting.subresource, problem.as_deref());
     }
     Ok(outcomes)
 }

@@ -1,6 +1,6 @@
 //! Compares every version at the source with its copy.
 
-use super::copy::Original;
+use super::copy::SourceObject;
 use super::history::{SourceScan, SourceVersion};
 use super::{Import, ImportError};
 use crate::client::{Method, ObjectHead};
@@ -17,10 +17,10 @@ use tenfour_types::{Headers, ObjectKey, VersionRef};
 
 const CONCURRENT_LOOKUPS: usize = 64;
 const CONCURRENT_READS: usize = 4;
-/// Number of problems that a comparison names.
+/// Maximum number of problems listed in a comparison.
 const LISTED_PROBLEMS_MAX: usize = 100;
 
-/// The result of a comparison, in versions and delete markers.
+/// The result of a comparison. Each count includes versions and delete markers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Comparison {
     pub equal: u64,
@@ -28,7 +28,7 @@ pub struct Comparison {
     pub changed_by_clients: u64,
     pub missing: u64,
     pub different: u64,
-    /// Imported, and deleted at the source since.
+    /// Versions that were imported and later deleted at the source.
     pub only_here: u64,
     /// The first missing or different versions.
     pub problems: Vec<Problem>,
@@ -41,7 +41,7 @@ pub struct Problem {
     pub reason: String,
 }
 
-enum Verdict {
+enum VersionComparison {
     Equal,
     ChangedByClient,
     Missing,
@@ -65,16 +65,17 @@ impl Comparison {
 }
 
 impl Import {
-    /// Compares ids, kinds, sizes, ETags and times. If `reads_data` is set, also reads both copies,
+    /// Compares ids, kinds, sizes, ETags and times. If `should_compare_data` is set, also reads both copies,
     /// and compares their metadata and bytes. Tags and locks are not compared, because clients may
     /// have changed them.
     pub async fn verify(
         &self,
-        reads_data: bool,
+        should_compare_data: bool,
         on_progress: impl Fn(&Comparison),
     ) -> Result<Comparison, ImportError> {
         let (mut comparison, mut scan) = (Comparison::default(), SourceScan::all(self, None));
-        // Counted first, so that versions which arrive meanwhile are not taken for surplus ones.
+        // Count before the scan, so that versions imported during the scan do not inflate
+        // `only_here`.
         let imported_count = self.count_imported_versions().await?;
         loop {
             let page = scan.next_page().await?;
@@ -84,23 +85,27 @@ impl Import {
                     .iter()
                     .map(|version| (&history.key, *version))
             });
-            let mut verdicts = futures::stream::iter(versions)
+            let mut outcomes = futures::stream::iter(versions)
                 .map(|(key, version)| async move {
-                    self.compare(key, version, reads_data)
+                    self.compare_version(key, version, should_compare_data)
                         .await
-                        .map(|verdict| (key, version.id, verdict))
+                        .map(|outcome| (key, version.id, outcome))
                 })
-                .buffered(if reads_data {
+                .buffered(if should_compare_data {
                     CONCURRENT_READS
                 } else {
                     CONCURRENT_LOOKUPS
                 });
-            while let Some((key, id, verdict)) = verdicts.try_next().await? {
-                let (count, reason) = match verdict {
-                    Verdict::Equal => (&mut comparison.equal, None),
-                    Verdict::ChangedByClient => (&mut comparison.changed_by_clients, None),
-                    Verdict::Missing => (&mut comparison.missing, Some("missing".to_owned())),
-                    Verdict::Different(property) => (
+            while let Some((key, id, outcome)) = outcomes.try_next().await? {
+                let (count, reason) = match outcome {
+                    VersionComparison::Equal => (&mut comparison.equal, None),
+                    VersionComparison::ChangedByClient => {
+                        (&mut comparison.changed_by_clients, None)
+                    }
+                    VersionComparison::Missing => {
+                        (&mut comparison.missing, Some("missing".to_owned()))
+                    }
+                    VersionComparison::Different(property) => (
                         &mut comparison.different,
                         Some(format!("different {property}")),
                     ),
@@ -147,18 +152,18 @@ impl Import {
         }
     }
 
-    async fn compare(
+    async fn compare_version(
         &self,
         key: &ObjectKey,
         version: SourceVersion,
-        reads_data: bool,
-    ) -> Result<Verdict, ImportError> {
+        should_compare_data: bool,
+    ) -> Result<VersionComparison, ImportError> {
         let Some(view) = self.find_local(key, version.id.to_ref()).await? else {
             let has_tombstone = self.key_state(key).await?.has_tombstone;
             return Ok(if has_tombstone {
-                Verdict::ChangedByClient
+                VersionComparison::ChangedByClient
             } else {
-                Verdict::Missing
+                VersionComparison::Missing
             });
         };
         let ObjectView {
@@ -167,15 +172,19 @@ impl Import {
             ..
         } = &view;
         Ok(match () {
-            () if attributes.id.foreign.is_none() => Verdict::ChangedByClient,
-            () if attributes.is_marker != version.is_marker => Verdict::Different("kind"),
-            () if manifest.size != version.size => Verdict::Different("size"),
+            () if attributes.id.foreign.is_none() => VersionComparison::ChangedByClient,
+            () if attributes.is_marker != version.is_marker => VersionComparison::Different("kind"),
+            () if manifest.size != version.size => VersionComparison::Different("size"),
             () if version.etag.is_some_and(|etag| etag != manifest.etag) => {
-                Verdict::Different("ETag")
+                VersionComparison::Different("ETag")
             }
-            () if manifest.modified_ms != version.modified_ms => Verdict::Different("time"),
-            () if reads_data && !version.is_marker => self.compare_data(key, version).await?,
-            () => Verdict::Equal,
+            () if manifest.modified_ms != version.modified_ms => {
+                VersionComparison::Different("time")
+            }
+            () if should_compare_data && !version.is_marker => {
+                self.compare_data(key, version).await?
+            }
+            () => VersionComparison::Equal,
         })
     }
 
@@ -183,9 +192,9 @@ impl Import {
         &self,
         key: &ObjectKey,
         version: SourceVersion,
-    ) -> Result<Verdict, ImportError> {
+    ) -> Result<VersionComparison, ImportError> {
         let client = self.client().await?;
-        let mut response = Original {
+        let mut response = SourceObject {
             import: self,
             client: &client,
             key,
@@ -215,7 +224,7 @@ impl Import {
         while let Some(chunk) = object.body.next().await {
             local_digest.update(&chunk.map_err(OpError::from)?);
         }
-        let sorted = |Headers(mut headers): Headers| {
+        let sorted_headers = |Headers(mut headers): Headers| {
             // The replication status is not part of the object's metadata.
             headers.retain(|(name, _)| is_stored(name));
             headers.sort_unstable();
@@ -223,12 +232,14 @@ impl Import {
         };
         Ok(match () {
             () if source_digest.finish().as_ref() != local_digest.finish().as_ref() => {
-                Verdict::Different("data")
+                VersionComparison::Different("data")
             }
-            () if sorted(source_headers) != sorted(object.manifest.headers.clone()) => {
-                Verdict::Different("metadata")
+            () if sorted_headers(source_headers)
+                != sorted_headers(object.manifest.headers.clone()) =>
+            {
+                VersionComparison::Different("metadata")
             }
-            () => Verdict::Equal,
+            () => VersionComparison::Equal,
         })
     }
 }

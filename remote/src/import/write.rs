@@ -1,7 +1,8 @@
-//! Prepares changes whose result depends on versions that may not have arrived.
+//! Prepares changes whose result depends on versions that may not have been imported yet.
 //!
-//! A plain PUT needs nothing, and neither does a new delete marker: both are newer than anything
-//! that can arrive. They succeed while the source is down, and so does a plain DELETE.
+//! An unconditional PUT or a new delete marker needs no preparation, because it is newer than any
+//! version that can be imported. Both succeed while the source is down, as does an unconditional
+//! DELETE.
 
 use super::{Import, ImportError};
 use std::time::Duration;
@@ -11,7 +12,8 @@ use tenfour_ops::OpError;
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::{ObjectKey, VersionRef, Versioning};
 
-/// How long a change waits for the versions that it depends on. Below the SDKs' read timeouts.
+/// How long a change waits for the versions that it depends on. It is shorter than the read
+/// timeouts of S3 SDKs.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a command needs before it can be committed to a bucket that is being imported.
@@ -19,11 +21,11 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 pub enum Dependency {
     /// The key must not exist at the source.
     Absence,
-    /// This version must be here; `None` is the current one.
+    /// This version must have been imported. `None` means the current version.
     Version(Option<VersionRef>),
     /// The key must have a tombstone.
     Tombstone,
-    /// All versions must be here, and then the key must have a tombstone.
+    /// All versions must have been imported, and then the key must have a tombstone.
     HistoryAndTombstone,
 }
 
@@ -63,29 +65,31 @@ impl Dependency {
 }
 
 impl Import {
-    /// Satisfies a command's dependency. `authorizer` is the client's, because a tombstone deletes a
-    /// key that has not arrived. After a crash, the key is either deleted or still complete.
+    /// Satisfies a command's dependency. `authorizer` must check the client's permissions, because
+    /// adding a tombstone deletes a key that has not been imported yet. After a crash, the key is
+    /// either deleted or still complete.
     pub async fn prepare(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
         dependency: Dependency,
     ) -> Result<(), OpError> {
-        let unavailable = |error| OpError::from(AccessError::from(error));
+        let to_op_error = |error| OpError::from(AccessError::from(error));
         match dependency {
             Dependency::Absence => {
-                let exists = self.exists_only_at_source(key).await.map_err(unavailable)?;
-                return if exists {
+                let exists_at_source =
+                    self.exists_only_at_source(key).await.map_err(to_op_error)?;
+                return if exists_at_source {
                     Err(OpError::PreconditionFailed)
                 } else {
                     Ok(())
                 };
             }
             Dependency::Version(version) => {
-                return self.fetch(key, version).await.map_err(unavailable);
+                return self.fetch(key, version).await.map_err(to_op_error);
             }
             Dependency::HistoryAndTombstone => {
-                self.fetch_history(key).await.map_err(unavailable)?;
+                self.fetch_history(key).await.map_err(to_op_error)?;
             }
             Dependency::Tombstone => {}
         }
@@ -112,18 +116,18 @@ impl Import {
             .is_some_and(|version| !version.is_marker))
     }
 
-    /// Brings a version here, and with it all newer ones.
+    /// Imports a version and all newer versions of its key. `None` means the current version.
     pub async fn fetch(
         &self,
         key: &ObjectKey,
         version: Option<VersionRef>,
     ) -> Result<(), ImportError> {
         let state = self.key_state(key).await?;
-        let is_here = match version {
+        let is_imported = match version {
             Some(version) if state.has_versions => self.find_local(key, version).await?.is_some(),
             _ => state.has_versions,
         };
-        if is_here || state.has_tombstone {
+        if is_imported || state.has_tombstone {
             return Ok(());
         }
         let mut history = self.history(key).await?;

@@ -10,60 +10,68 @@ use tenfour_ops::dates::iso_date;
 use tenfour_ops::now_ms;
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
-/// A retention that ends sooner than this is not sent, because S3 rejects a date that has passed.
+/// A retention period that ends within this margin is not sent, because S3 rejects dates in the
+/// past.
 const RETENTION_MARGIN_MS: u64 = 5_000;
 
-/// Returns a retention, unless it has ended.
+/// Returns the version's retention, unless it has ended or ends within `RETENTION_MARGIN_MS`.
 pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
     let retention = attributes.retention;
     retention.filter(|retention| retention.until_ms > now_ms() + RETENTION_MARGIN_MS)
 }
 
-/// Changes the attributes of the replica `version_id`, described by `replica`, to `wanted`.
+/// Changes the attributes of the replica `version_id`, described by `replica`, to `desired`.
 pub(super) async fn update(
     target: &Target,
     (key, version_id): (&str, &str),
     replica: &ObjectHead,
-    wanted: &Attributes,
+    desired: &Attributes,
 ) -> Result<(), RemoteError> {
     let request = |method, subresource| {
         let request = target.request(method, key).query(subresource, "");
         request.query("versionId", version_id)
     };
-    if !wanted.tags.is_empty() {
+    if !desired.tags.is_empty() {
         // Valid tags have no characters that XML would need to escape.
         let to_xml = |(name, value): &(String, String)| {
             format!("<Tag><Key>{name}</Key><Value>{value}</Value></Tag>")
         };
-        let tags: String = wanted.tags.iter().map(to_xml).collect();
+        let tags: String = desired.tags.iter().map(to_xml).collect();
         let document = format!("<Tagging><TagSet>{tags}</TagSet></Tagging>");
         send_document(request(Method::PUT, "tagging"), document).await?;
     } else if replica.has_tags {
         request(Method::DELETE, "tagging").send().await?;
     }
-    if wanted.hold_was_set && wanted.legal_hold != replica.attributes.legal_hold {
-        let status = legal_hold_status(wanted.legal_hold);
+    if desired.hold_was_set && desired.legal_hold != replica.attributes.legal_hold {
+        let status = legal_hold_status(desired.legal_hold);
         let document = format!("<LegalHold><Status>{status}</Status></LegalHold>");
         send_document(request(Method::PUT, "legal-hold"), document).await?;
     }
-    let (old, new) = (
+    let (old_retention, new_retention) = (
         active_retention(&replica.attributes),
-        active_retention(wanted),
+        active_retention(desired),
     );
     // Some stores keep only whole seconds.
-    let rounded = |retention: Retention| (retention.mode, retention.until_ms / 1000);
-    // Another kind of store applies its bucket's default retention to replicas, which must stay.
-    let is_default = new.is_none() && !target.keeps_identity();
-    if old.map(rounded) == new.map(rounded) || is_default {
+    let truncate_to_seconds = |retention: Retention| (retention.mode, retention.until_ms / 1000);
+    // A store other than tenfour applies its bucket's default retention to replicas. Do not remove
+    // that retention.
+    let should_keep_default_retention = new_retention.is_none() && !target.keeps_identity();
+    if old_retention.map(truncate_to_seconds) == new_retention.map(truncate_to_seconds)
+        || should_keep_default_retention
+    {
         return Ok(());
     }
     let mut request = request(Method::PUT, "retention");
-    if let Some(old) = old.filter(|old| old.mode == RetentionMode::Governance)
-        && new.is_none_or(|new| new.mode != old.mode || new.until_ms < old.until_ms)
+    if let Some(old_retention) =
+        old_retention.filter(|retention| retention.mode == RetentionMode::Governance)
+        && new_retention.is_none_or(|new_retention| {
+            new_retention.mode != old_retention.mode
+                || new_retention.until_ms < old_retention.until_ms
+        })
     {
         request = request.header("x-amz-bypass-governance-retention", "true");
     }
-    let fields = new.map_or_else(String::new, |Retention { mode, until_ms }| {
+    let fields = new_retention.map_or_else(String::new, |Retention { mode, until_ms }| {
         let (mode, date) = (retention_mode_name(mode), iso_date(until_ms));
         format!("<Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate>")
     });

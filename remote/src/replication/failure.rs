@@ -7,8 +7,9 @@ use tenfour_metadata_client::api::IndexRejection;
 use tenfour_ops::OpError;
 use tenfour_ops::transfer::ReadError;
 
-/// Codes of status 400 that say nothing about the version that was sent.
-const GENERAL_ERROR_CODES: [&str; 7] = [
+/// Error codes with HTTP status 400 that are not caused by the version itself, so a retry may
+/// succeed.
+const RETRYABLE_ERROR_CODES: [&str; 7] = [
     "AuthorizationHeaderMalformed",
     "BadDigest",
     "ExpiredToken",
@@ -25,7 +26,7 @@ pub(super) enum Failure {
     Temporary(String),
     /// Sending this version again would fail in the same way.
     Permanent(String),
-    /// The version was deleted, or another gateway has its task.
+    /// The version was deleted, or another gateway has taken over its task.
     Superseded,
 }
 
@@ -36,7 +37,7 @@ impl From<RemoteError> for Failure {
                 status: 400 | 411 | 413 | 501,
                 code,
                 ..
-            } if !GENERAL_ERROR_CODES.contains(&code.as_str()) => {
+            } if !RETRYABLE_ERROR_CODES.contains(&code.as_str()) => {
                 Self::Permanent(error.to_string())
             }
             _ => Self::Temporary(error.to_string()),

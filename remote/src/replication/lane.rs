@@ -1,5 +1,5 @@
-//! Works off one bucket's queue in one metadata group. Keys are sent concurrently, and the versions
-//! of each key in order.
+//! Processes one bucket's replication queue in one metadata group. Keys are sent concurrently, and
+//! the versions of each key in order.
 
 use super::destination::Target;
 use super::failure::Failure;
@@ -18,13 +18,13 @@ use tenfour_types::{BucketId, MetaGroupId, ObjectKey, Scaled as _};
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The next page of tasks is read when fewer keys than this are being sent.
+/// Maximum number of keys that are sent concurrently.
 const KEYS_IN_FLIGHT_MAX: usize = 16;
 /// Delay after a temporary failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Interval between reads of the queue while all its keys are being sent.
+/// Interval between reads of the queue while every queued key is already in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between checks that the destination still keeps versions.
+/// Interval between checks that the destination still has versioning enabled.
 const TARGET_TTL: Duration = Duration::from_secs(30);
 /// Minimum interval between changes of the reported error.
 const ERROR_TTL: Duration = Duration::from_secs(10);
@@ -65,11 +65,11 @@ impl Lane {
         }
     }
 
-    /// Returns when the queue is empty, or the bucket is no longer replicated.
+    /// Sends queued versions until the queue is empty, or the bucket is no longer replicated.
     pub(super) async fn run(mut self) {
         let mut cursor = None;
         loop {
-            match self.step(&mut cursor).await {
+            match self.process_next_page(&mut cursor).await {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => {
@@ -81,14 +81,18 @@ impl Lane {
     }
 
     /// Starts sending the next page of tasks. Returns whether there may be more work.
-    async fn step(&mut self, cursor: &mut Option<Vec<u8>>) -> Result<bool, MetadataError> {
+    async fn process_next_page(
+        &mut self,
+        cursor: &mut Option<Vec<u8>>,
+    ) -> Result<bool, MetadataError> {
         let (metadata, bucket) = (self.source.host().metadata().clone(), self.source.bucket);
         let config = metadata.config();
         let Some(replication) = ReplicationConfig::for_bucket(&config.bucket_settings(bucket))
         else {
             return Ok(false);
         };
-        // Finish the scan first, so that no version is sent before an older one of its key.
+        // Finish the scan that queues existing versions first, so that each key's versions are sent
+        // oldest first.
         if !self.backlog.has_finished(replication.scan_id()) {
             let (scan, now_ms) = (replication.scan(), tenfour_ops::now_ms());
             let change = QueueChange::Scan { scan, now_ms };
@@ -108,10 +112,11 @@ impl Lane {
             }
             return Ok(true);
         }
-        // A key that is in flight now is skipped below, even if it finishes meanwhile, because the
-        // page may have been read before its outcome was recorded.
+        // Collect finished transfers before reading the page. Keys still in flight at this point
+        // are skipped below even if they finish meanwhile, because the page may list tasks that
+        // they have since completed.
         while let Some(result) = self.transfers.try_join_next_with_id() {
-            self.record(result);
+            self.record_transfer_result(result);
         }
         self.report_error().await?;
         let is_first_page = cursor.is_none();
@@ -131,17 +136,17 @@ impl Lane {
             return Ok(true);
         };
         let mut tasks_by_key = BTreeMap::<ObjectKey, Vec<TaskView>>::new();
-        for view in page.tasks {
+        for task_view in page.tasks {
             tasks_by_key
-                .entry(view.task.key.clone())
+                .entry(task_view.task.key.clone())
                 .or_default()
-                .push(view);
+                .push(task_view);
         }
         for key in self.keys_in_flight.values() {
             tasks_by_key.remove(key);
         }
         let is_idle = tasks_by_key.is_empty() && page.next.is_none();
-        for (key, views) in tasks_by_key {
+        for (key, task_views) in tasks_by_key {
             while self.transfers.len() >= KEYS_IN_FLIGHT_MAX {
                 self.wait_for_transfer().await;
                 self.report_error().await?;
@@ -150,7 +155,7 @@ impl Lane {
                 self.source.clone(),
                 target.clone(),
                 replication.clone(),
-                views,
+                task_views,
             );
             self.keys_in_flight
                 .insert(self.transfers.spawn(transfer).id(), key);
@@ -166,22 +171,24 @@ impl Lane {
 
     async fn wait_for_transfer(&mut self) {
         if let Some(result) = self.transfers.join_next_with_id().await {
-            self.record(result);
+            self.record_transfer_result(result);
         }
     }
 
-    fn record(&mut self, result: Result<(task::Id, KeyResult), JoinError>) {
+    fn record_transfer_result(&mut self, result: Result<(task::Id, KeyResult), JoinError>) {
         let (id, result) =
             result.unwrap_or_else(|error| (error.id(), Err(Failure::Temporary(error.to_string()))));
         let key = self.keys_in_flight.remove(&id);
         match (result, key) {
             (Err(Failure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
-                // If the whole destination is down, probe it instead of trying every key.
+                // Force a check of the destination, so that an outage does not cause a failed
+                // attempt for every key.
                 self.target = None;
             }
             (Ok(()), _) => {
-                // Keep the error of a key that fails again and again while others succeed.
+                // Clear only an old error, so that a key that keeps failing is still reported while
+                // other keys succeed.
                 self.last_error
                     .take_if(|(_, failed_at)| failed_at.elapsed() > ERROR_TTL.scaled());
             }
@@ -189,7 +196,8 @@ impl Lane {
         }
     }
 
-    /// Returns `None`, and records why, if the destination cannot receive replicas.
+    /// Returns the destination, checking it again if the last check has expired. If it cannot
+    /// receive replicas, records the error and returns `None`.
     async fn open_target(&mut self, replication: &ReplicationConfig) -> Option<Arc<Target>> {
         if let Some((target, expiry)) = &self.target
             && target.destination == replication.destination
@@ -212,7 +220,7 @@ impl Lane {
         }
     }
 
-    /// Stores the last error in the backlog, where `status` finds it.
+    /// Stores the last error in the backlog, so that the replication status shows it.
     async fn report_error(&mut self) -> Result<(), MetadataError> {
         let error = self
             .last_error
@@ -225,14 +233,14 @@ impl Lane {
         }
         let (metadata, bucket) = (self.source.host().metadata(), self.source.bucket);
         if self.backlog.error.is_empty() {
-            tracing::warn!(bucket_id = bucket.0, group = %self.group, %error, "failed to replicate; will retry");
+            tracing::warn!(bucket_id = bucket.0, group = %self.group, %error, "failed to replicate a bucket to its destination; will retry");
         }
-        let (config, change) = (
+        let (config_version, change) = (
             metadata.config().version,
             QueueChange::SetError(error.clone()),
         );
         if metadata
-            .change_replication_queue(self.group, config, bucket, change)
+            .change_replication_queue(self.group, config_version, bucket, change)
             .await?
             .is_ok()
         {
@@ -247,14 +255,14 @@ async fn send_key(
     source: Source,
     target: Arc<Target>,
     config: Arc<ReplicationConfig>,
-    views: Vec<TaskView>,
+    task_views: Vec<TaskView>,
 ) -> KeyResult {
-    for view in &views {
+    for task_view in &task_views {
         let transfer = Transfer {
             source: &source,
             target: &target,
             config: &config,
-            view,
+            view: task_view,
         };
         if let Err(failure) = Box::pin(transfer.run()).await {
             sleep(RETRY_DELAY.scaled()).await;

@@ -1,4 +1,5 @@
-//! Uploads a version's data. A multipart version keeps its parts, and so its ETag and checksum.
+//! Uploads a version's data. A multipart version is uploaded with the same part boundaries, which
+//! preserves its ETag and checksum.
 
 use super::claim::Claim;
 use super::destination::Target;
@@ -26,7 +27,7 @@ const PARTS_IN_FLIGHT_MAX: usize = 4;
 const PART_ATTEMPTS_MAX: u32 = 5;
 /// Delay before the second attempt. Doubles with each further attempt.
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
-/// A request fails if the destination takes no data, and does not respond, for this long.
+/// A request fails if the destination neither accepts data nor responds for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Upload<'a> {
@@ -38,7 +39,7 @@ pub(super) struct Upload<'a> {
     pub(super) headers: Vec<(String, String)>,
 }
 
-/// What the body of a request has reported to its sender.
+/// Progress of a streamed request body, used to detect stalls and to report local read errors.
 struct BodyProgress {
     last_chunk_at: Instant,
     read_error: Option<ReadError>,
@@ -48,7 +49,7 @@ impl Upload<'_> {
     /// Sends the version with one PUT. Returns the version id of the response.
     pub(super) async fn put(&self) -> Result<Option<String>, Failure> {
         let request = with_checksum(
-            self.new_object(Method::PUT),
+            self.create_object_request(Method::PUT),
             self.manifest.checksums.first(),
         );
         let response = self.send_range(request, 0, self.manifest.size).await?;
@@ -62,7 +63,9 @@ impl Upload<'_> {
             self.abort(old_upload_id).await;
         }
         let parts = self.source.parts(self.task, self.manifest).await?;
-        let mut request = self.new_object(Method::POST).query("uploads", "");
+        let mut request = self
+            .create_object_request(Method::POST)
+            .query("uploads", "");
         if let Some(Checksum { kind, parts, .. }) = self.manifest.checksums.first() {
             let checksum_type = if parts.is_some() {
                 "COMPOSITE"
@@ -76,8 +79,12 @@ impl Upload<'_> {
                 )
                 .header("x-amz-checksum-type", checksum_type);
         }
-        let upload_id = element_text(&request.send().await?.text().await?, "UploadId")
-            .ok_or_else(|| RemoteError::InvalidResponse("the upload has no id".to_owned()))?;
+        let upload_id =
+            element_text(&request.send().await?.text().await?, "UploadId").ok_or_else(|| {
+                RemoteError::InvalidResponse(
+                    "the CreateMultipartUpload response has no UploadId".to_owned(),
+                )
+            })?;
         let result = async {
             claim.set_upload(&upload_id).await?;
             self.send_parts(&upload_id, &parts).await
@@ -96,27 +103,27 @@ impl Upload<'_> {
             offset += part.size;
         }
         let uploads = futures::stream::iter(uploads).buffered(PARTS_IN_FLIGHT_MAX);
-        let entries: Vec<String> = uploads.try_collect().await?;
+        let part_elements: Vec<String> = uploads.try_collect().await?;
         let document = format!(
             "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
-            entries.concat()
+            part_elements.concat()
         );
         let mut request = self.request(Method::POST).query("uploadId", upload_id);
         if let Some(checksum) = self
             .manifest
             .checksums
             .first()
-            .filter(|sum| sum.parts.is_none())
+            .filter(|checksum| checksum.parts.is_none())
         {
             request =
                 with_checksum(request, Some(checksum)).header("x-amz-checksum-type", "FULL_OBJECT");
         }
         let response = request.body(document).send().await?;
         let version_id = response.header(VERSION_ID_HEADER).map(str::to_owned);
-        // A slow completion reports its error in the body of a 200 response.
-        let result = response.text().await?;
-        if !has_root(&result, "CompleteMultipartUploadResult") {
-            let code = element_text(&result, "Code").unwrap_or_default();
+        // CompleteMultipartUpload can report an error in the body of a 200 response.
+        let response_xml = response.text().await?;
+        if !has_root(&response_xml, "CompleteMultipartUploadResult") {
+            let code = element_text(&response_xml, "Code").unwrap_or_default();
             return Err(Failure::Temporary(format!(
                 "the remote failed to complete a multipart upload: {code:?}"
             )));
@@ -124,15 +131,22 @@ impl Upload<'_> {
         Ok(version_id)
     }
 
-    /// Returns the part's entry in the completion.
+    /// Uploads one part, with retries. Returns its `<Part>` element for CompleteMultipartUpload.
     async fn send_part(
         &self,
         upload_id: &str,
         part: &Part,
         offset: u64,
     ) -> Result<String, Failure> {
-        let kind = self.manifest.checksums.first().map(|sum| sum.kind);
-        let checksum = part.checksums.iter().find(|sum| Some(sum.kind) == kind);
+        let kind = self
+            .manifest
+            .checksums
+            .first()
+            .map(|checksum| checksum.kind);
+        let checksum = part
+            .checksums
+            .iter()
+            .find(|checksum| Some(checksum.kind) == kind);
         let mut attempt = 1;
         let response = loop {
             let request = self
@@ -163,7 +177,7 @@ impl Upload<'_> {
         ))
     }
 
-    /// Frees an upload's parts. A failure only wastes space at the destination.
+    /// Aborts a multipart upload. A failure only wastes space at the destination.
     async fn abort(&self, upload_id: &str) {
         let request = self.request(Method::DELETE).query("uploadId", upload_id);
         if let Err(error) = request.send().await {
@@ -175,7 +189,7 @@ impl Upload<'_> {
         self.target.request(method, self.task.key.as_str())
     }
 
-    fn new_object(&self, method: Method) -> Request<'_> {
+    fn create_object_request(&self, method: Method) -> Request<'_> {
         let headers = self.headers.iter();
         headers.fold(self.request(method), |request, (name, value)| {
             request.header(name, value)
@@ -209,21 +223,22 @@ impl Upload<'_> {
             },
         );
         let stall_deadline = || progress.lock().last_chunk_at + STALL_TIMEOUT;
-        let stall = async {
+        let wait_for_stall = async {
             while Instant::now() < stall_deadline() {
                 sleep_until(stall_deadline()).await;
             }
         };
         let result = tokio::select! {
             result = request.stream(size, chunks.fuse()).send() => result,
-            () = stall => Err(RemoteError::Unreachable("the upload has stalled".to_owned())),
+            () = wait_for_stall => Err(RemoteError::Unreachable("the upload made no progress for 120 s".to_owned())),
         };
         let read_error = progress.lock().read_error.take();
         result.map_err(|error| read_error.map_or_else(|| error.into(), Failure::from))
     }
 }
 
-/// Lets the destination verify the body, which the signature does not cover.
+/// Adds a checksum header so that the destination can verify the body, which the signature does not
+/// cover.
 fn with_checksum<'a>(request: Request<'a>, checksum: Option<&Checksum>) -> Request<'a> {
     match checksum {
         Some(Checksum { kind, value, .. }) => {

@@ -104,7 +104,7 @@ impl Client {
         batch_failure: Option<Failure>,
         outage: &Outage,
     ) -> Result<Stored, Error> {
-        let mut attempts = self.new_put_attempts(&item.options);
+        let mut attempts = self.new_put_retry_state(&item.options);
         let mut may_have_applied = false;
         if let Some(failure) = batch_failure {
             may_have_applied = failure.may_have_applied;
