@@ -30,9 +30,21 @@ pub(super) enum Failure {
     Superseded,
 }
 
+impl Failure {
+    /// The failure for `PreconditionFailed`. Replicas are sent without preconditions, so it comes
+    /// from another tenfour that will never store this version.
+    pub(super) fn replica_rejected() -> Self {
+        Self::Permanent(
+            "the destination has a newer null version of the key, or has deleted the key during an import"
+                .to_owned(),
+        )
+    }
+}
+
 impl From<RemoteError> for Failure {
     fn from(error: RemoteError) -> Self {
         match &error {
+            RemoteError::Status { status: 412, .. } => Self::replica_rejected(),
             RemoteError::Status {
                 status: 400 | 411 | 413 | 501,
                 code,
@@ -98,6 +110,7 @@ mod tests {
             matches!(Failure::from(error), Failure::Permanent(_))
         };
         assert!(is_permanent(400, "InvalidStorageClass") && is_permanent(501, "NotImplemented"));
+        assert!(is_permanent(412, "PreconditionFailed"));
         for (status, code) in [
             (400, "RequestTimeout"),
             (403, "InvalidAccessKeyId"),

@@ -95,7 +95,15 @@ impl Transfer<'_> {
             }
             previous_id = newest_version.map(|newest| newest.version_id);
         }
-        let new_id = self.create(&original, previous_id).await?;
+        let result = self.create(&original, previous_id).await;
+        // A tenfour also rejects the replica if an earlier attempt has arrived since the lookup.
+        if result == Err(Failure::replica_rejected())
+            && let Some(id) = &known_id
+            && self.update_existing(id, &original).await?
+        {
+            return Ok(known_id);
+        }
+        let new_id = result?;
         let replica_id = known_id.filter(|_| self.target.keeps_identity()).or(new_id);
         match (&original, &replica_id) {
             // The next attempt adopts the replica.

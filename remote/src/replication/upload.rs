@@ -124,6 +124,9 @@ impl Upload<'_> {
         let response_xml = response.text().await?;
         if !has_root(&response_xml, "CompleteMultipartUploadResult") {
             let code = element_text(&response_xml, "Code").unwrap_or_default();
+            if code == "PreconditionFailed" {
+                return Err(Failure::replica_rejected());
+            }
             return Err(Failure::Temporary(format!(
                 "the remote failed to complete a multipart upload: {code:?}"
             )));
