@@ -26,6 +26,7 @@ impl Gateway {
             shared: self.shared.imports.clone(),
             bucket: self.metadata().config().bucket_by_id(bucket)?.clone(),
             settings: Arc::new(settings),
+            is_job: false,
         })
     }
 

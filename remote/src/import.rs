@@ -140,6 +140,8 @@ pub struct Import {
     pub shared: Arc<Imports>,
     pub bucket: Bucket,
     pub settings: Arc<ImportSettings>,
+    /// Whether copies are made for the background job, rather than for a request.
+    pub is_job: bool,
 }
 
 /// Authorizes the import's own writes. Once its end is acknowledged, none of them can commit.

@@ -43,7 +43,7 @@ pub enum ImportCommand {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]
         bucket: BucketName,
-        /// Also read all objects on both sides, and compare their bytes and metadata.
+        /// Also read all objects on both sides, and compare their bytes, metadata and tags.
         #[arg(long)]
         read_data: bool,
         #[command(flatten)]
@@ -200,7 +200,7 @@ async fn verify(session: &Session, import: &Import, reads_data: bool) -> Result<
         key,
         version_id,
         reason,
-    } in &comparison.problems
+    } in comparison.problems.iter().chain(&comparison.warnings)
     {
         outln!(
             session,
@@ -219,10 +219,11 @@ fn summarize(comparison: &Comparison) -> String {
         missing,
         different,
         only_here,
+        different_attributes,
         ..
     } = comparison;
     format!(
-        "{equal} versions equal, {missing} missing, {different} different, {changed_by_clients} deleted or replaced by clients, {only_here} no longer at the source"
+        "{equal} versions equal, {missing} missing, {different} different, {different_attributes} found with other tags or locks, {changed_by_clients} deleted or replaced by clients, {only_here} no longer at the source"
     )
 }
 

@@ -1,5 +1,6 @@
 //! Starts and ends imports, and stores their progress.
 
+use super::copy::JOB_HEADER;
 use super::{CleanupAccess, Import};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::BucketChange;
@@ -12,10 +13,26 @@ use tenfour_metadata_client::api::{
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::{OpError, now_ms, upload};
 use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, ObjectKey};
+use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, ObjectKey};
 
 /// Maximum number of times that the removal of tombstones is interrupted by changes of the config.
 const CONFLICTS_MAX: usize = 100;
+/// Age at which the upload of a copy for a request is taken to be left over from a crash.
+const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// Selects among the import's uploads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Uploads {
+    All,
+    /// Those of earlier runs of the job, and very old ones. Others may be running on any gateway.
+    Abandoned,
+}
+
+impl Uploads {
+    fn includes(self, headers: &Headers, age_ms: u64) -> bool {
+        self == Self::All || headers.get(JOB_HEADER).is_some() || age_ms >= ABANDONED_AFTER_MS
+    }
+}
 
 async fn load_progress(
     metadata: &Metadata,
@@ -73,7 +90,7 @@ impl Import {
     /// Cuts the link to the source, and removes the import's tombstones and uploads.
     pub async fn end(&self) -> Result<(), OpError> {
         self.set_document(None).await?;
-        self.abort_uploads().await?;
+        self.abort_uploads(Uploads::All).await?;
         self.clear().await
     }
 
@@ -136,7 +153,7 @@ impl Import {
     }
 
     /// Aborts the uploads of interrupted copies. Clients' uploads carry no identity.
-    pub(super) async fn abort_uploads(&self) -> Result<(), OpError> {
+    pub(super) async fn abort_uploads(&self, selection: Uploads) -> Result<(), OpError> {
         for group in self.metadata.index_groups() {
             let mut after = None;
             loop {
@@ -156,14 +173,19 @@ impl Import {
                 };
                 after = Some((last_upload.key.clone(), Some(last_upload.upload)));
                 for view in &uploads {
-                    self.abort_if_imported(view).await?;
+                    self.abort_if_imported(view, selection).await?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn abort_if_imported(&self, view: &UploadView) -> Result<(), OpError> {
+    async fn abort_if_imported(
+        &self,
+        view: &UploadView,
+        selection: Uploads,
+    ) -> Result<(), OpError> {
+        let age_ms = now_ms().saturating_sub(view.created_ms);
         let key = ObjectKey::new(&view.key).map_err(|error| OpError::Invalid(error.to_string()))?;
         match upload::list_parts(
             &*self.backend,
@@ -177,12 +199,28 @@ impl Import {
         {
             Ok(page)
                 if VersionIdentity::from_headers(&page.upload.headers)
-                    .is_some_and(|identity| identity.id.foreign.is_some()) =>
+                    .is_some_and(|identity| identity.id.foreign.is_some())
+                    && selection.includes(&page.upload.headers, age_ms) =>
             {
                 self.abort_upload(&key, view.upload).await
             }
             Ok(_) | Err(OpError::NoSuchUpload) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_spares_recent_uploads_of_requests() {
+        let job_headers = Headers(vec![(JOB_HEADER.to_owned(), "1".to_owned())]);
+        let request_headers = Headers::default();
+        assert!(Uploads::Abandoned.includes(&job_headers, 0));
+        assert!(!Uploads::Abandoned.includes(&request_headers, 60_000));
+        assert!(Uploads::Abandoned.includes(&request_headers, ABANDONED_AFTER_MS));
+        assert!(Uploads::All.includes(&request_headers, 0));
     }
 }

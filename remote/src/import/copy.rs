@@ -26,6 +26,8 @@ use tenfour_types::{
 
 /// Number of parts of one object that are copied at once.
 const CONCURRENT_PARTS: usize = 4;
+/// Internal header that marks the uploads of the background job. The object does not get it.
+pub(super) const JOB_HEADER: &str = "x-tenfour-job";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum CopyOutcome {
@@ -64,7 +66,32 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Fetches the object's tags into `head`, if it has any.
+    /// Describes the version with a HEAD, and fetches its tags.
+    pub(super) async fn head(&self) -> Result<ObjectHead, RemoteError> {
+        let response = self.request(Method::HEAD).send().await?;
+        let mut head = ObjectHead::parse(&response)?;
+        self.add_tags_after_head(&mut head).await?;
+        Ok(head)
+    }
+
+    /// Fetches the tags even if none are announced: some stores count them only in a GET response.
+    pub(super) async fn add_tags_after_head(
+        &self,
+        head: &mut ObjectHead,
+    ) -> Result<(), RemoteError> {
+        let was_announced = std::mem::replace(&mut head.has_tags, true);
+        let result = self.add_tags(head).await;
+        head.has_tags = !head.attributes.tags.is_empty();
+        match result {
+            // The store does not support tags.
+            Err(error) if !was_announced && matches!(error.status(), Some(400 | 405 | 501)) => {
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Fetches the object's tags into `head`, if the response to a GET announces any.
     pub(super) async fn add_tags(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
             let (bucket, version_id) = (&self.import.settings.bucket, self.version_id());
@@ -134,9 +161,8 @@ impl SourceObject<'_> {
     /// include all attributes and the version's identity.
     async fn prepare_headers_and_encryption(
         &self,
-        head: &mut ObjectHead,
+        head: &ObjectHead,
     ) -> Result<(Headers, WriteEncryption), ImportError> {
-        self.add_tags(head).await?;
         let mut headers = attributes::join(head.headers.clone(), &head.attributes);
         if headers.bytes() > HEADERS_BYTES_MAX {
             return Err(ImportError::Rejected(format!(
@@ -173,7 +199,8 @@ impl SourceObject<'_> {
         let _permit = pace.admit(self.version.size).await;
         let response = self.request(Method::GET).send().await?;
         let mut head = ObjectHead::parse(&response)?;
-        let (headers, encryption) = self.prepare_headers_and_encryption(&mut head).await?;
+        self.add_tags(&mut head).await?;
+        let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let expected_digests = self.expected_digests(&head);
         let mut download = Download::new(
             response,
@@ -209,15 +236,21 @@ impl SourceObject<'_> {
     }
 
     async fn copy_parts(&self, part_count: u32, pace: &Pace) -> Result<CopyOutcome, ImportError> {
-        let mut head = ObjectHead::parse(&self.request(Method::HEAD).send().await?)?;
-        let (headers, encryption) = self.prepare_headers_and_encryption(&mut head).await?;
+        let head = self.head().await?;
+        let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
+        let mut upload_headers = headers.clone();
+        if self.import.is_job {
+            upload_headers
+                .0
+                .push((JOB_HEADER.to_owned(), "1".to_owned()));
+        }
         let upload = Mutex::new(None);
         let create_upload = |bucket: &AuthorizedBucket, command_id| {
             *upload.lock() = Some(UploadId(command_id));
             IndexCommand::CreateUpload {
                 bucket: bucket.id,
                 key: self.key.clone(),
-                headers: headers.clone(),
+                headers: upload_headers.clone(),
                 checksum: None,
                 created_ms: now_ms(),
             }

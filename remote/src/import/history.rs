@@ -36,11 +36,12 @@ pub(super) struct History {
 impl History {
     /// Derives each version's `order` from its timestamp, so that all gateways compute the same
     /// value. A version written to the source later sorts as newer than those already copied.
+    /// Ties are counted from the oldest version, so that a new one never changes an older one's order.
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
-        let (mut versions, mut newer_order, mut replaced_ms) = (Vec::new(), u64::MAX, 0);
-        for listed_version in listed_versions {
+        let (mut versions, mut next_order) = (Vec::new(), 0_u64);
+        for (index, listed_version) in listed_versions.iter().enumerate().rev() {
             let ListedVersion {
                 ref version_id,
                 is_marker,
@@ -55,10 +56,12 @@ impl History {
                         .to_owned(),
                 )
             })?;
-            let order = (modified_ms + 1)
+            let order = modified_ms
                 .saturating_mul(1 << TIE_BREAK_BITS)
-                .min(newer_order)
-                .saturating_sub(1);
+                .max(next_order);
+            let replaced_ms = listed_versions[..index]
+                .last()
+                .map_or(0, |newer| newer.modified_ms);
             versions.push(SourceVersion {
                 id: VersionId::imported(order, foreign_id),
                 is_marker,
@@ -67,8 +70,9 @@ impl History {
                 modified_ms,
                 replaced_ms,
             });
-            (newer_order, replaced_ms) = (order, modified_ms);
+            next_order = order.saturating_add(1);
         }
+        versions.reverse();
         Ok(Self {
             key: object_key,
             versions,
@@ -296,6 +300,10 @@ mod tests {
 
     #[test]
     fn new_source_version_does_not_change_order_of_older_versions() {
-        assert_eq!(version_ids(&[8, 7, 7, 3])[1..], version_ids(&[7, 7, 3]));
+        for newest_ms in [8, 7, 6] {
+            let ids = version_ids(&[newest_ms, 7, 7, 3]);
+            assert_eq!(ids[1..], version_ids(&[7, 7, 3]));
+            assert!(ids[0].order > ids[1].order);
+        }
     }
 }

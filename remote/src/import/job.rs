@@ -4,7 +4,7 @@
 //! done. Copies are idempotent, so it does no harm if a gateway repeats the keys after a checkpoint,
 //! or if two gateways run the job for a moment.
 
-use super::control::record_progress;
+use super::control::{Uploads, record_progress};
 use super::history::{History, SourceScan};
 use super::pace::Pace;
 use super::{Import, ImportError};
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{ImportProgress, ImportScan, ImportedKey};
 use tenfour_ops::OpError;
+use tenfour_ops::transfer::{ReadError, WriteError};
 use tenfour_types::Scaled as _;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -59,7 +60,7 @@ impl Import {
         if progress.copied.is_done {
             return Ok(());
         }
-        self.abort_uploads().await?;
+        self.abort_uploads(Uploads::Abandoned).await?;
         let (progress, pace) = (
             Mutex::new(progress),
             Arc::new(Pace::new(self.settings.bytes_per_second)),
@@ -186,7 +187,10 @@ impl Import {
                 entries.sort_by(|a, b| a.0.cmp(&b.0));
                 for (key, entry) in entries {
                     let (import, pace, permit) = (
-                        self.clone(),
+                        Self {
+                            is_job: true,
+                            ..self.clone()
+                        },
                         pace.clone(),
                         permits.clone().acquire_owned().await,
                     );
@@ -241,13 +245,17 @@ impl Import {
             let delay = delays.next();
             sleep(delay.unwrap_or_default().scaled()).await;
             // The key may have changed at the source.
-            history = self.history(&history.key).await?;
+            history = match self.history(&history.key).await {
+                Err(error @ ImportError::Rejected(_)) => {
+                    report.failure = Some(error);
+                    return Ok(report);
+                }
+                result => result?,
+            };
             state = self.key_state(&history.key).await?;
             match error {
                 _ if delay.is_some() => {}
-                ImportError::Local(error)
-                    if !matches!(error, OpError::PartTooSmall(_) | OpError::Locked) =>
-                {
+                ImportError::Local(error) if affects_all_keys(&error) => {
                     return Err(error.into());
                 }
                 error => {
@@ -272,5 +280,50 @@ impl Import {
             }
         }
         progress.copied.last_key = Some(report.key);
+    }
+}
+
+/// Whether an error comes from the state of the cluster or the bucket, such as an outage, a quota
+/// or a missing encryption key. Skipping the key would then only make the next one fail.
+fn affects_all_keys(error: &OpError) -> bool {
+    error.is_retryable()
+        || matches!(
+            error,
+            OpError::Access(_)
+                | OpError::Cluster(_)
+                | OpError::Key(_)
+                | OpError::LevelTooLow(_)
+                | OpError::Read(ReadError::Access(_))
+                | OpError::Write(
+                    WriteError::Access(_)
+                        | WriteError::EncryptionChanged
+                        | WriteError::Full(_)
+                        | WriteError::LevelTooLow(_)
+                )
+        )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_ops::transfer::AccessError;
+
+    #[test]
+    fn only_errors_of_the_cluster_interrupt_the_import() {
+        for error in [
+            OpError::OutcomeUnknown,
+            OpError::Write(WriteError::Full(String::new())),
+            OpError::Access(AccessError::QuotaExceeded(String::new())),
+        ] {
+            assert!(affects_all_keys(&error), "{error}");
+        }
+        for error in [
+            OpError::TooLarge,
+            OpError::InvalidPart(1),
+            OpError::PartTooSmall(1),
+            OpError::Write(WriteError::Locked),
+        ] {
+            assert!(!affects_all_keys(&error), "{error}");
+        }
     }
 }

@@ -123,10 +123,12 @@ impl Import {
             })?;
         let mut head = ObjectHead::parse(&response).map_err(to_read_error)?;
         // Fetch the tags, because access policies may depend on them.
-        source_object
-            .add_tags(&mut head)
-            .await
-            .map_err(to_read_error)?;
+        let tags_result = if requested_range == ReadRange::Head {
+            source_object.add_tags_after_head(&mut head).await
+        } else {
+            source_object.add_tags(&mut head).await
+        };
+        tags_result.map_err(to_read_error)?;
         let manifest = Manifest {
             version: PASSED_THROUGH,
             size,

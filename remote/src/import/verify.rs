@@ -13,7 +13,7 @@ use tenfour_ops::OpError;
 use tenfour_ops::headers::is_stored;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{Headers, ObjectKey, VersionRef};
+use tenfour_types::{Attributes, Headers, ObjectKey, VersionRef};
 
 const CONCURRENT_LOOKUPS: usize = 64;
 const CONCURRENT_READS: usize = 4;
@@ -32,6 +32,10 @@ pub struct Comparison {
     pub only_here: u64,
     /// The first missing or different versions.
     pub problems: Vec<Problem>,
+    /// Equal except for tags or locks. Either side may have changed them, so this is not an error.
+    pub different_attributes: u64,
+    /// The first versions whose tags or locks differ.
+    pub warnings: Vec<Problem>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -46,6 +50,7 @@ enum VersionComparison {
     ChangedByClient,
     Missing,
     Different(&'static str),
+    DifferentAttributes(&'static str),
 }
 
 impl Comparison {
@@ -65,9 +70,9 @@ impl Comparison {
 }
 
 impl Import {
-    /// Compares ids, kinds, sizes, ETags and times. If `should_compare_data` is set, also reads both copies,
-    /// and compares their metadata and bytes. Tags and locks are not compared, because clients may
-    /// have changed them.
+    /// Compares ids, kinds, sizes, ETags and times. If `should_compare_data` is set, also reads
+    /// both copies, and compares their metadata and bytes. Tags and locks cost two requests for
+    /// each version, so they are compared only then, or if the bucket has Object Lock.
     pub async fn verify(
         &self,
         should_compare_data: bool,
@@ -109,6 +114,16 @@ impl Import {
                         &mut comparison.different,
                         Some(format!("different {property}")),
                     ),
+                    VersionComparison::DifferentAttributes(property) => {
+                        if comparison.warnings.len() < LISTED_PROBLEMS_MAX {
+                            comparison.warnings.push(Problem {
+                                key: key.to_string(),
+                                version_id: id.to_string(),
+                                reason: format!("different {property}, changed here or at the source after the copy"),
+                            });
+                        }
+                        (&mut comparison.different_attributes, None)
+                    }
                 };
                 *count += 1;
                 if let Some(reason) = reason {
@@ -121,8 +136,9 @@ impl Import {
                 comparison.add_problem(key.clone(), String::new(), error.to_string());
             }
             if page.end.is_none() {
-                comparison.only_here =
-                    imported_count.saturating_sub(comparison.equal + comparison.different);
+                comparison.only_here = imported_count.saturating_sub(
+                    comparison.equal + comparison.different + comparison.different_attributes,
+                );
                 return Ok(comparison);
             }
         }
@@ -171,7 +187,7 @@ impl Import {
             attributes,
             ..
         } = &view;
-        Ok(match () {
+        let outcome = match () {
             () if attributes.id.foreign.is_none() => VersionComparison::ChangedByClient,
             () if attributes.is_marker != version.is_marker => VersionComparison::Different("kind"),
             () if manifest.size != version.size => VersionComparison::Different("size"),
@@ -185,7 +201,30 @@ impl Import {
                 self.compare_data(key, version).await?
             }
             () => VersionComparison::Equal,
-        })
+        };
+        let has_object_lock = self
+            .backend
+            .config()
+            .bucket_settings(self.bucket.id)
+            .object_lock
+            .is_some();
+        let should_compare_attributes =
+            (should_compare_data || has_object_lock) && !version.is_marker;
+        if !should_compare_attributes || !matches!(outcome, VersionComparison::Equal) {
+            return Ok(outcome);
+        }
+        let client = self.client().await?;
+        let source_object = SourceObject {
+            import: self,
+            client: &client,
+            key,
+            version,
+        };
+        let source_attributes = source_object.head().await?.attributes;
+        Ok(different_attribute(&source_attributes, attributes).map_or(
+            VersionComparison::Equal,
+            VersionComparison::DifferentAttributes,
+        ))
     }
 
     async fn compare_data(
@@ -241,5 +280,52 @@ impl Import {
             }
             () => VersionComparison::Equal,
         })
+    }
+}
+
+/// Names the first of legal hold, retention and tags that differs.
+fn different_attribute(source: &Attributes, local: &Attributes) -> Option<&'static str> {
+    // Some stores keep only whole seconds.
+    let retention = |attributes: &Attributes| {
+        attributes
+            .retention
+            .map(|retention| (retention.mode, retention.until_ms / 1000))
+    };
+    let has_same_tags = source.tags.len() == local.tags.len()
+        && source.tags.iter().all(|tag| local.tags.contains(tag));
+    if source.legal_hold != local.legal_hold {
+        Some("legal hold")
+    } else if retention(source) != retention(local) {
+        Some("retention")
+    } else {
+        (!has_same_tags).then_some("tags")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_types::{Retention, RetentionMode};
+
+    #[test]
+    fn attributes_are_compared_regardless_of_tag_order_and_milliseconds() {
+        let attributes = |names: [&str; 2], until_ms, legal_hold| Attributes {
+            tags: names.map(|name| (name.to_owned(), String::new())).to_vec(),
+            retention: Some(Retention {
+                mode: RetentionMode::Compliance,
+                until_ms,
+            }),
+            legal_hold,
+            ..Attributes::default()
+        };
+        let local = attributes(["a", "b"], 1000, false);
+        for (source, expected) in [
+            (attributes(["b", "a"], 1999, false), None),
+            (attributes(["a", "c"], 1000, false), Some("tags")),
+            (attributes(["a", "b"], 2000, false), Some("retention")),
+            (attributes(["a", "b"], 1000, true), Some("legal hold")),
+        ] {
+            assert_eq!(different_attribute(&source, &local), expected);
+        }
     }
 }

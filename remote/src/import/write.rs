@@ -25,7 +25,7 @@ pub enum Dependency {
     Version(Option<VersionRef>),
     /// The key must have a tombstone.
     Tombstone,
-    /// All versions must have been imported, and then the key must have a tombstone.
+    /// All versions must have been imported, and the key gets a tombstone if the deletion succeeds.
     HistoryAndTombstone,
 }
 
@@ -96,6 +96,7 @@ impl Import {
         let add_tombstone = |_: &AuthorizedBucket, _| IndexCommand::AddImportTombstone {
             bucket: self.bucket.id,
             key: key.clone(),
+            is_deferred: dependency == Dependency::HistoryAndTombstone,
         };
         self.backend
             .commit(authorizer, key, &add_tombstone)

@@ -274,7 +274,12 @@ pub enum IndexCommand {
         change: replication::QueueChange,
     },
     /// Gives a key a tombstone, after which `PlaceVersion` rejects imported versions of it.
-    AddImportTombstone { bucket: BucketId, key: ObjectKey },
+    AddImportTombstone {
+        bucket: BucketId,
+        key: ObjectKey,
+        /// If set, the tombstone takes effect only when a version of the key is deleted permanently.
+        is_deferred: bool,
+    },
     /// Removes the progress of an ended import, and a batch of its tombstones. Replies `Deleted`,
     /// which says whether there were any. Sent without a lease, but checked for a stale config.
     ClearImport { bucket: BucketId },

@@ -84,7 +84,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::Encrypt { bucket, key, .. }
         | IndexCommand::Restripe { bucket, key, .. }
         | IndexCommand::PlaceVersion { bucket, key, .. }
-        | IndexCommand::AddImportTombstone { bucket, key }
+        | IndexCommand::AddImportTombstone { bucket, key, .. }
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
     }

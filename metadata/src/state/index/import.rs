@@ -3,6 +3,9 @@
 //! While a bucket is imported, a key without versions here is looked up at the source. A tombstone
 //! ends that for one key, so that the key stays deleted. Tombstones are in the objects table, so
 //! they follow their keys in a split.
+//!
+//! A tombstone's row holds whether it is active. A deletion that may be rejected is preceded by an
+//! inactive one, which the deletion activates in its own commit.
 
 use super::versions::{self, ObjectPath};
 use super::{IndexTxn, check_bucket_and_key, malformed, reject};
@@ -10,10 +13,10 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
-    ImportProgress, ImportState, ImportedKey, IndexDone, IndexReply,
+    ImportProgress, ImportState, ImportedKey, IndexCommand, IndexDone, IndexReply,
 };
 use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{BucketId, ObjectKey, VersionRef};
+use tenfour_types::{BucketId, ObjectKey, VersionRef, Versioning};
 
 /// Maximum number of tombstones that one command removes.
 const CLEARED_TOMBSTONES_MAX: usize = 4096;
@@ -21,27 +24,57 @@ const CLEARED_TOMBSTONES_MAX: usize = 4096;
 pub(super) fn add_tombstone(
     txn: &mut IndexTxn<'_>,
     object: ObjectPath<'_>,
+    is_deferred: bool,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, object)?);
+    let is_active = !is_deferred || has_tombstone(txn.table, object)?;
     rows::put(
         txn.table,
         Space::Objects,
         keys::import_tombstone(object.0, object.1.as_str()),
-        &(),
+        &is_active,
     )?;
     Ok(Ok(IndexDone::Done))
+}
+
+/// Activates the key's deferred tombstone, if `command` has deleted a version permanently.
+pub(super) fn activate_tombstone(
+    table: &mut dyn TableMut,
+    command: &IndexCommand,
+    reply: &IndexReply,
+) -> Result<(), TableError> {
+    let (bucket, key) = match (command, reply) {
+        (
+            IndexCommand::DeleteObject { bucket, key, .. },
+            Ok(IndexDone::Deleted { existed: true }),
+        ) => (bucket, key),
+        (
+            IndexCommand::DeleteVersion {
+                bucket,
+                key,
+                version,
+                marker,
+                ..
+            },
+            Ok(IndexDone::VersionDeleted { id: Some(_), .. }),
+        ) if version.is_some() || marker.versioning == Versioning::Off => (bucket, key),
+        _ => return Ok(()),
+    };
+    let row_key = keys::import_tombstone(*bucket, key.as_str());
+    let is_active: Option<bool> = rows::get(table, Space::Objects, &row_key)?;
+    if is_active == Some(false) {
+        rows::put(table, Space::Objects, row_key, &true)?;
+    }
+    Ok(())
 }
 
 pub(super) fn has_tombstone(
     table: &dyn Table,
     (bucket, key): ObjectPath<'_>,
 ) -> Result<bool, TableError> {
-    Ok(table
-        .get(
-            Space::Objects,
-            &keys::import_tombstone(bucket, key.as_str()),
-        )?
-        .is_some())
+    let row_key = keys::import_tombstone(bucket, key.as_str());
+    let is_active: Option<bool> = rows::get(table, Space::Objects, &row_key)?;
+    Ok(is_active == Some(true))
 }
 
 /// Removes the progress, and a batch of tombstones.

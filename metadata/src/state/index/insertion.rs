@@ -86,7 +86,7 @@ impl CheckedInsertion<'_> {
             ),
             Self::Placed(attributes, replaced_version) => {
                 if let Some(replaced_version) = replaced_version {
-                    versions::remove(txn, command_id, object, replaced_version)?;
+                    versions::delete_permanently(txn, command_id, object, replaced_version)?;
                 }
                 let row = VersionRow {
                     attributes: attributes.clone(),

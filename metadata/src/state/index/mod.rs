@@ -219,6 +219,7 @@ pub fn apply_index(
             };
             let command = dates::clamp_timestamps(command, dates::cluster_time(txn.table)?);
             let reply = apply_client_command(&mut txn, envelope.id, &lease, &command)?;
+            import::activate_tombstone(txn.table, &command, &reply)?;
             if !matches!(
                 reply,
                 Err(IndexRejection::StaleEpoch { .. } | IndexRejection::KeyMoved)
@@ -408,7 +409,7 @@ fn apply_client_command(
             marker,
             deleted_ms,
         } => versions::delete(
-            group,
+            txn,
             id,
             (*bucket, key),
             None,
@@ -479,7 +480,7 @@ fn apply_client_command(
                     Ok(Err(malformed("a delete marker cannot have data")))
                 }
                 Body::Extents(_) => object::put(
-                    group,
+                    txn,
                     id,
                     lease,
                     object,
@@ -489,7 +490,7 @@ fn apply_client_command(
                     insertion,
                 ),
                 Body::Parts { upload, .. } => multipart::complete(
-                    group,
+                    txn,
                     id,
                     object,
                     *upload,
@@ -499,9 +500,11 @@ fn apply_client_command(
                 ),
             }
         }
-        IndexCommand::AddImportTombstone { bucket, key } => {
-            import::add_tombstone(group, (*bucket, key))
-        }
+        IndexCommand::AddImportTombstone {
+            bucket,
+            key,
+            is_deferred,
+        } => import::add_tombstone(txn, (*bucket, key), *is_deferred),
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }
         | IndexCommand::ClearOverrides { .. }

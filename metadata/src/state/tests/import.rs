@@ -164,12 +164,38 @@ fn null_version_replaces_only_an_older_imported_one() {
 }
 
 #[test]
+fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
+    let mut history = KeyHistory::new();
+    history.place(imported_id(1)).unwrap();
+    let add_tombstone = IndexCommand::AddImportTombstone {
+        bucket: BUCKET,
+        key: key("k"),
+        is_deferred: true,
+    };
+    history.run(add_tombstone.clone()).unwrap();
+    let conditional_delete = IndexCommand::DeleteObject {
+        bucket: BUCKET,
+        key: key("k"),
+        precondition: Precondition::Absent,
+    };
+    assert!(history.run(conditional_delete).is_err());
+    assert_eq!(history.delete(Some(imported_id(9).to_ref())), None);
+    history.place(imported_id(2)).unwrap();
+
+    history.delete(Some(imported_id(2).to_ref())).unwrap();
+    assert_eq!(history.place(imported_id(2)), DUPLICATE);
+    history.run(add_tombstone).unwrap();
+    assert_eq!(history.place(imported_id(2)), DUPLICATE);
+}
+
+#[test]
 fn tombstone_keeps_a_key_deleted_until_it_is_cleared() {
     let mut history = KeyHistory::new();
     history
         .run(IndexCommand::AddImportTombstone {
             bucket: BUCKET,
             key: key("k"),
+            is_deferred: false,
         })
         .unwrap();
     history.run(delete_command("k")).unwrap();
