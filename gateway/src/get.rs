@@ -572,7 +572,7 @@ impl ObjectReader {
         while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.position < self.end {
             let memory = &self.gateway.shared.memory;
             let has_memory = match self.buffer.prefetches.len() {
-                0 => memory.reclaim_headroom(),
+                0 => memory.try_free_half_of_pool(),
                 PREFETCHES_MAX.. => false,
                 _ => memory.has_headroom_for(STRIPE_DATA_BYTES_MAX),
             };

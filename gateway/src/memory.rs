@@ -1,16 +1,16 @@
 //! Allocates registered memory to requests, fairly and without deadlock.
 //!
 //! **No request waits for memory while holding some**, except the request at the head of the queue,
-//! which holds the allocation lock. Every holder therefore finishes and releases its memory, and
-//! users are served round-robin ([`turns`]). A request that would merely be faster with more memory
-//! takes only memory that is free ([`Memory::try_take`]).
+//! which holds the allocation lock. Every request that holds memory can therefore finish and
+//! release it. Waiting requests are served round-robin by user ([`turns`]). A request that would
+//! merely be faster with more memory takes only memory that is free ([`Memory::try_take`]).
 //!
 //! A reader's buffered data is evicted if its client pauses and other requests need the memory
 //! ([`ReadaheadPool`]). The memory held by client connections is bounded ([`Memory::lend`]).
 //!
-//! *Spares* are buffers reserved at startup, each for one record (a shard with its header). A shard
-//! that must be rewritten to another disk can be copied into a spare, because its request already
-//! holds a whole stripe and must not wait for the pool.
+//! *Spares* are buffers reserved at startup, each for one record (a shard with its header).
+//! Redirecting a shard to another disk can require one more buffer. The request already holds a
+//! whole stripe and must not wait for the pool, so it copies the shard into a spare.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -108,7 +108,7 @@ impl Memory {
     /// prefetches that [`Memory::has_headroom_for`] allowed.
     pub(crate) async fn take_for(
         &self,
-        flow: Flow,
+        user_flow: Flow,
         lengths: &[usize],
     ) -> Result<Vec<Buffer>, MemoryExhausted> {
         if let Some(buffers) = self.try_take(lengths) {
@@ -116,7 +116,7 @@ impl Memory {
         }
         let allocation_future = async {
             let bytes = lengths.iter().sum();
-            let _turn = self.allocation_lock.take(flow, bytes).await;
+            let _turn = self.allocation_lock.take(user_flow, bytes).await;
             self.reclaim(bytes);
             let mut buffers = Vec::with_capacity(lengths.len());
             for length in lengths {
@@ -189,7 +189,7 @@ impl Memory {
 
     /// Tries to make more than half of the pool free, by evicting the buffers of paused readers.
     /// Returns whether that much is free, in which case read-ahead cannot starve other requests.
-    pub(crate) fn reclaim_headroom(&self) -> bool {
+    pub(crate) fn try_free_half_of_pool(&self) -> bool {
         let half_capacity = self.pool.capacity_bytes() / 2;
         self.reclaim(half_capacity + 1);
         self.pool.free_bytes() > half_capacity

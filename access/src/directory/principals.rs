@@ -109,7 +109,7 @@ impl Directory {
                 (!provider_exists).then(|| format!("the identity provider {name} does not exist"))
             }
             PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY)
-                .then(|| format!("the service {name} never sends requests to this cluster")),
+                .then(|| format!("the service principal {name} is not supported")),
             PolicyPrincipal::OtherAccount(account) => {
                 Some(format!("account {account} is not this cluster's account"))
             }

@@ -74,7 +74,7 @@ pub(super) struct CopyLease {
 }
 
 pub(super) fn one_sided_unavailable_error(reason: impl std::fmt::Display) -> Rejection {
-    let message = format!("The object cannot be read one-sidedly: {reason}.");
+    let message = format!("One-sided RDMA reads are not available for this object: {reason}.");
     Rejection::new(ONE_SIDED_UNAVAILABLE, message)
 }
 

@@ -73,8 +73,8 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
     );
     if roles.iter().any(|role| role == SERVER_ROLE) {
         println!(
-            "  {SERVER_ROLE}: the total of all --pids processes; only --data reports gateways, \
-             nodes and metadata separately."
+            "  {SERVER_ROLE}: total CPU of the processes given with --pids. Use --data for a \
+             breakdown by role (gateways, nodes, metadata)."
         );
     }
 }

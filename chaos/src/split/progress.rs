@@ -39,7 +39,7 @@ pub(super) fn phase_label(phase: SplitPhase) -> &'static str {
     match phase {
         SplitPhase::Copying => "copied the metadata group",
         SplitPhase::Bootstrapping => "bootstrapped the new metadata group",
-        SplitPhase::Trimming => "removed each group's copy of the other group's rows",
+        SplitPhase::Trimming => "trimmed the rows that each group no longer owns",
     }
 }
 

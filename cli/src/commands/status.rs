@@ -1,16 +1,16 @@
 //! `tenfour status`: prints the state of nodes, disks, placement groups, stripes, repair and
 //! metadata groups.
 
-mod numbers;
+mod used_ids;
 
 use crate::commands::check;
 use crate::commands::hosts::HostNames;
 use crate::commands::session::{Session, outln};
 use anyhow::Result;
-use numbers::UsedIds;
 use serde_json::{Value, json};
 use std::io::{IsTerminal, stdout};
 use std::sync::Arc;
+use used_ids::UsedIds;
 
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_daemon::report::keys;
@@ -38,8 +38,8 @@ pub struct StatusArguments {
     /// and one metadata replica. Exits with status 1 if not.
     #[arg(id = "check", long = "check", value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_nodes: Option<usize>,
-    /// Like --check, but for N more disks. Three metadata replicas are required only if --check is
-    /// also given with N > 0.
+    /// Like --check, but for N more disks. A cluster with fewer than three metadata replicas
+    /// passes if all of them are up, unless --check is also given with N > 0.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
     /// Also show the gateways' internal counters, and the next free ids.
@@ -94,7 +94,7 @@ struct Report {
     overview: Overview,
     config: Arc<Config>,
     host_names: HostNames,
-    /// `None` if no gateway's counters are available here.
+    /// `None` if no gateway's counters socket can be reached from this host.
     counters: Option<Counters>,
 }
 

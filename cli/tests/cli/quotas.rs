@@ -228,9 +228,9 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
     });
 }
 
-/// Returns the total usage of the objects in the data directory saved from release d270f17, as
-/// listed in `released/store.py`.
-fn released_store_usage() -> Usage {
+/// Returns the expected usage of the fixture written by the first release (d270f17). The object
+/// sizes come from `released/store.py`.
+fn first_release_fixture_usage() -> Usage {
     let sizes = [
         0,
         1,
@@ -285,7 +285,10 @@ fn usage_counts_data_from_first_release() {
         );
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert_eq!(bucket_usage(&cluster, "released"), released_store_usage());
+    assert_eq!(
+        bucket_usage(&cluster, "released"),
+        first_release_fixture_usage()
+    );
     block_on(async {
         let metadata = connect(
             &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
@@ -309,7 +312,10 @@ fn usage_counts_data_from_first_release() {
             .await
             .expect("the metadata service should respond")
             .expect("the usage count should be complete");
-        assert_eq!(usages[0].bytes, released_store_usage().bytes - 11 * MIB);
+        assert_eq!(
+            usages[0].bytes,
+            first_release_fixture_usage().bytes - 11 * MIB
+        );
     });
 }
 

@@ -130,7 +130,7 @@ impl Client {
         let result = match result {
             Ok(response) => {
                 let data = buffer.as_ref().and_then(|buffer| buffer.get(range));
-                verify_get(link, response, data.unwrap_or_default()).await
+                verify_direct_or_gateway_read(link, response, data.unwrap_or_default()).await
             }
             Err(failure) => Err(failure),
         };
@@ -186,15 +186,15 @@ impl Client {
         key: &str,
         precondition: &Precondition,
     ) -> Result<(), Error> {
-        self.delete_resource(bucket, key, precondition, false)
+        self.delete_object_or_version(bucket, key, precondition, false)
             .await
             .map(drop)
     }
 
-    /// Like `delete_object`, but `bucket` may have a version selector appended. Set
-    /// `is_permanent_delete` if the request deletes a version whose id is never reused, which makes
-    /// the request safe to retry.
-    pub(super) async fn delete_resource(
+    /// Like `delete_object`, but can also delete one version. The protocol encodes the version
+    /// selector as a suffix of `bucket`. Set `is_permanent_delete` if the request deletes a version
+    /// whose id is never reused, which makes the request safe to retry.
+    pub(super) async fn delete_object_or_version(
         &self,
         bucket: &str,
         key: &str,
@@ -313,8 +313,12 @@ pub(super) async fn verify_read(
     }
 }
 
-/// Like [`verify_read`], for a read whose data may have come directly from the nodes.
-async fn verify_get(link: &Link, read: ReadResponse, buffer: &[u8]) -> Result<Got, Failure> {
+/// Like [`verify_read`], but the data may have come directly from the storage nodes.
+async fn verify_direct_or_gateway_read(
+    link: &Link,
+    read: ReadResponse,
+    buffer: &[u8],
+) -> Result<Got, Failure> {
     let (result, digest) = parse_read_response(read.response, buffer.len(), read.served)?;
     let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
     read.verifier.verify(link, data, digest).await?;

@@ -128,11 +128,12 @@ impl Client {
         // A later PUT can recreate the null version, so deleting that version is not safe to retry.
         let is_permanent_delete = version.is_some_and(|version| version != "null");
         match self
-            .delete_resource(&resource, key, precondition, is_permanent_delete)
+            .delete_object_or_version(&resource, key, precondition, is_permanent_delete)
             .await
         {
             Err(error) if version.is_none() && is_unsupported_by_gateway(&resource, &error) => {
-                self.delete_resource(bucket, key, precondition, false).await
+                self.delete_object_or_version(bucket, key, precondition, false)
+                    .await
             }
             result => result.map_err(|error| translate_unsupported_error(&resource, error)),
         }

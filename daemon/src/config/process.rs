@@ -35,14 +35,15 @@ pub struct NodeFile {
     /// Registered memory for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
-    /// Like `listen`, for native clients that receive direct reads; disabled by default.
+    /// Addresses to which native clients connect to receive data directly from this node (direct
+    /// reads). Same syntax as `listen`; disabled by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_listen: Vec<String>,
     /// Registered memory for the clients of `client_listen`, in addition to `staging`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_memory: Option<ByteSize>,
-    /// Registered memory for direct reads of `x-amz-rdma-token` clients with DC targets; 0 disables
-    /// them.
+    /// Registered memory for sending data directly to `x-amz-rdma-token` clients over the
+    /// Dynamically Connected (DC) transport; 0 disables these direct reads.
     #[serde(default, skip_serializing_if = "is_default")]
     pub client_token_memory: ByteSize,
     /// Size of a segment file.
@@ -267,16 +268,18 @@ pub struct GatewayFile {
     /// CPU time, and detects corruption but not tampering.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_trusted_network: bool,
-    /// Maximum number of handles that one user may have open on this gateway.
+    /// Maximum number of object handles (open objects) that one user may hold on this gateway.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handles_per_user: Option<u64>,
     /// Maximum total size of the objects behind one user's handles.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pinned_per_user: Option<ByteSize>,
-    /// Memory for the open objects that clients read one-sidedly; 0 disables such reads.
+    /// Memory for copies of open objects, which clients fetch with one-sided RDMA READs; 0 disables
+    /// such reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub one_sided_memory: Option<ByteSize>,
-    /// Ranges of at least this size are read directly from nodes that serve clients.
+    /// Minimum size of a range for a direct read, in which the nodes that set `client_listen` send
+    /// the data straight to the client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct_read_min: Option<ByteSize>,
     /// Maximum bytes of direct reads in flight to one client; 0 disables direct reads.

@@ -18,7 +18,7 @@ pub(super) struct ShardRange {
     pub(super) block_range: Range<usize>,
 }
 
-/// The state of one shard during a gather.
+/// The state of one shard while a stripe is being read.
 #[derive(Clone, Default, Debug)]
 pub(super) struct ShardState {
     /// Ranges of verified blocks, one per completed fetch.
@@ -29,7 +29,8 @@ pub(super) struct ShardState {
     pub(super) is_failed: bool,
     /// The shard is overdue: it is used if it arrives, but not waited for.
     pub(super) is_late: bool,
-    /// The stripe omits the shard, so all its blocks are known to be zeros.
+    /// The stripe has fewer than ten data shards and does not store this one, which counts as all
+    /// zeros.
     pub(super) is_omitted: bool,
 }
 
@@ -146,8 +147,8 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 }
 
 /// Plans the next fetches. If all needed shards are available, fetches only the needed blocks.
-/// Otherwise fetches the range to reconstruct from ten shards, preferring shards that are needed
-/// anyway.
+/// Otherwise fetches the missing range from ten other shards in order to reconstruct it, preferring
+/// shards that are needed anyway.
 pub(super) fn plan_fetches(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn shortened_stripe_is_rebuilt_from_as_many_shards_as_it_has_data_shards() {
+    fn stripe_with_k_data_shards_is_rebuilt_from_k_shards() {
         for shape in Shape::all() {
             let shard_ranges =
                 needed_ranges(StripeGeometry::with_shape(50_000, shape).unwrap(), 0..1);

@@ -17,17 +17,18 @@ use tenfour_rdma::Buffer;
 use tenfour_types::Shape;
 use tokio::time::{Instant, timeout};
 
-/// Minimum planned length of a short stripe, in bytes. A stripe of this length is never cut short.
+/// Minimum planned length of a stripe when memory is scarce, in bytes. A stripe of this length is
+/// never cut short.
 const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
-/// Maximum number of short stripes per request. The limit is needed because a single command
-/// commits all of a request's stripe rows.
+/// Maximum number of stripes per request that are cut short. The limit is needed because a single
+/// command commits all of a request's stripe rows.
 const SHORT_STRIPES_MAX: usize = 256;
 /// Interval at which memory pressure is checked while a client is idle.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks a PUT's remaining bytes, and sizes its stripes.
 pub(super) struct StripePlanner {
-    /// The shape of all stripes of the request.
+    /// The number of data shards in each stripe of the request.
     shape: Shape,
     remaining_bytes: u64,
     /// Bytes in earlier stripes.
@@ -64,7 +65,7 @@ impl StripePlanner {
 
     /// Returns the next stripe's geometry, or `None` at the end.
     pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
-        let max_bytes = if self.should_shorten_stripes(memory) {
+        let max_bytes = if self.reclaim_or_cut_short(memory) {
             self.bytes_per_grace_period
         } else {
             self.shape.data_bytes_max()
@@ -89,8 +90,10 @@ impl StripePlanner {
         }
     }
 
-    fn should_shorten_stripes(&self, memory: &Memory) -> bool {
-        self.short_stripe_count < SHORT_STRIPES_MAX && !memory.reclaim_headroom()
+    /// Tries to free memory by evicting the buffers of paused readers. Returns whether stripes must
+    /// still be cut short. Does nothing and returns false once `SHORT_STRIPES_MAX` is reached.
+    fn reclaim_or_cut_short(&self, memory: &Memory) -> bool {
+        self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
     }
 
     /// Returns whether the partly filled stripe should end now, because the client is too slow
@@ -106,7 +109,7 @@ impl StripePlanner {
         loop {
             let is_overdue = started_at.elapsed() >= memory.slow_client_grace_period()
                 && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
-            if is_overdue && self.should_shorten_stripes(memory) {
+            if is_overdue && self.reclaim_or_cut_short(memory) {
                 return Ok(true);
             }
             if let Ok(result) = timeout(IDLE_POLL_INTERVAL, ready_future.as_mut()).await {

@@ -128,8 +128,8 @@ impl Marks {
             });
             if last_index < mark.last || vote < mark.vote {
                 let reason = format!(
-                    "metadata group {group} had log entries up to index {:?} and vote {:?}, but only entries up to \
-                     {last_index:?} and vote {vote:?} remain",
+                    "metadata group {group} has lost Raft state: last log index {last_index:?}, \
+                     expected at least {:?}; vote {vote:?}, expected at least {:?}",
                     mark.last, mark.vote
                 );
                 return Err(StoreError::Damaged {

@@ -52,8 +52,8 @@ async fn commit_is_immediately_visible_to_other_client() {
 async fn duplicate_command_applies_once() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let ticket = writer.lease.allocate_command();
-    let envelope = writer.put_command(ticket.id(), "key", 1, Precondition::Absent);
+    let pending_command = writer.lease.allocate_command();
+    let envelope = writer.put_command(pending_command.id(), "key", 1, Precondition::Absent);
     let group = writer.group("key");
     let first_reply = writer
         .metadata
@@ -285,7 +285,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         ..Heartbeat::default()
     };
     // The client learns the node's state from the map updates that it receives in the background.
-    let reaches_state = async |state: NodeState, send_heartbeats: bool| {
+    let wait_for_state = async |state: NodeState, send_heartbeats: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if send_heartbeats {
@@ -303,17 +303,17 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         }
         false
     };
-    assert!(reaches_state(NodeState::Up, true).await);
+    assert!(wait_for_state(NodeState::Up, true).await);
     assert!(
-        reaches_state(NodeState::Down, false).await,
+        wait_for_state(NodeState::Down, false).await,
         "a silent node was not marked down"
     );
     assert!(
-        reaches_state(NodeState::Up, true).await,
+        wait_for_state(NodeState::Up, true).await,
         "a node with heartbeats was not marked up"
     );
     // A node that registers again is marked up immediately, regardless of its last heartbeat.
-    assert!(reaches_state(NodeState::Down, false).await);
+    assert!(wait_for_state(NodeState::Down, false).await);
     loop {
         let start_time = Instant::now();
         let register_reply = metadata
@@ -527,8 +527,8 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("key");
-    let first_ticket = writer.lease.allocate_command();
-    let envelope = writer.put_command(first_ticket.id(), "key", 1, Precondition::None);
+    let first_pending_command = writer.lease.allocate_command();
+    let envelope = writer.put_command(first_pending_command.id(), "key", 1, Precondition::None);
     assert_eq!(
         writer
             .metadata
@@ -547,7 +547,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
             .unwrap(),
         Ok(IndexDone::Done)
     );
-    first_ticket.mark_decided();
+    first_pending_command.mark_decided();
     writer.lease.publish().await.unwrap();
     assert_eq!(
         writer.metadata.commit(group, envelope).await.unwrap(),
@@ -571,7 +571,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_backlog_is_released_after_reader_ends() {
+async fn large_backlog_of_overwritten_data_is_released_after_read_ends() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("key");
@@ -596,8 +596,8 @@ async fn large_backlog_is_released_after_reader_ends() {
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
-    // Each published watermark releases part of the backlog, and how many are needed depends on the
-    // group's load.
+    // Each watermark releases only some of the overwritten data, depending on the group's load.
+    // Repeat until none is left.
     let deadline = Instant::now() + TIMEOUT;
     while query_pending_release().await != IndexResponse::PendingRelease(None) {
         assert!(
@@ -656,7 +656,9 @@ async fn command_size_is_limited_to_entry_size() {
     );
     writer.write("large", 2).await;
     assert_eq!(writer.read_etag_byte("large").await, Some(2));
-    let has_all_entries = |view: &GroupStatus| view.group == group && view.last_log_index >= 7;
+    let has_all_entries = |group_status: &GroupStatus| {
+        group_status.group == group && group_status.last_log_index >= 7
+    };
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = fetch_status(&writer.metadata).await;

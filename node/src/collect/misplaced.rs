@@ -52,7 +52,8 @@ impl Worker {
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, CollectError> {
         // Skip the filter if the metadata replicas are too old to support its query. Also skip it
-        // under the planted bug, which affects only the per-stripe lookup.
+        // when a test injects `VerifiedCopyNotPinned`, since that bug affects only the per-stripe
+        // lookup.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }

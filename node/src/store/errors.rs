@@ -25,7 +25,8 @@ pub enum OpenError {
     NotEmpty,
     /// Both copies of the superblock are damaged.
     #[error(
-        "both copies of the disk's superblock are damaged: take the disk out and give it a new target id"
+        "both copies of the disk's superblock are damaged: mark the disk out, then add it \
+         again with a new target id"
     )]
     SuperblockDamaged,
     /// The directory belongs to another cluster.

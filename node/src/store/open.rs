@@ -47,7 +47,7 @@ const HEADER_BATCH_SIZE: usize = 32;
 const HEADER_RETRIES: u32 = 2;
 const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// With more unreadable segment headers than this, the disk is considered failed. The value matches
-/// the reader thread's daily limit on unreadable shard copies.
+/// `UNREADABLE_COPIES_MAX` in `reader/unreadable.rs`.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
 /// Recovers an opened disk. If more than `foreground_segments_max` segments follow the last
@@ -207,12 +207,15 @@ fn checkpointed_headers<D: Disk>(
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
     let load_result = index.load_checkpoint().and_then(|checkpoint| {
-        let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
-        headers_below_order
-            .map(|headers_below_order| Ok((headers_below_order, index.segment_summaries()?)))
+        let checkpoint_segment_sequence =
+            checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
+        checkpoint_segment_sequence
+            .map(|checkpoint_segment_sequence| {
+                Ok((checkpoint_segment_sequence, index.segment_summaries()?))
+            })
             .transpose()
     });
-    let (headers_below_order, summaries) = match load_result {
+    let (checkpoint_segment_sequence, summaries) = match load_result {
         Ok(Some(checkpoint_data)) => checkpoint_data,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
         // If the index is unreadable, replay will rebuild it.
@@ -220,7 +223,7 @@ fn checkpointed_headers<D: Disk>(
     };
     let journal = GenerationJournal::read(disk, superblock.generation)?;
     let Some(recent_segments) =
-        journal.and_then(|journal| journal.segments_since(headers_below_order))
+        journal.and_then(|journal| journal.segments_since(checkpoint_segment_sequence))
     else {
         tracing::warn!(
             "cannot tell which segments were reused since the last checkpoint; reading all \

@@ -22,7 +22,7 @@ struct State {
     peers: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// Counts as an unauthenticated peer until dropped.
+/// A guard that holds one place under the limit on unauthenticated peers until it is dropped.
 pub struct UnauthenticatedPeer {
     registry: Arc<UnauthenticatedPeers>,
     sequence: AtomicU64,

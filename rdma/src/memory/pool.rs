@@ -71,7 +71,7 @@ impl Pool {
         }
     }
 
-    /// Leases a buffer of `bytes` if there is space and no other lease is waiting.
+    /// Allocates a buffer of `bytes` bytes if there is space and no other request is waiting.
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
         let page_count = self.page_count_for(bytes)?;
         Some(Buffer::from_pool(

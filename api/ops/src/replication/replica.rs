@@ -66,7 +66,7 @@ impl Replica {
             return Ok(None);
         }
         let invalid = |name: &str| {
-            let message = format!("The header {name} of a replica is missing or invalid.");
+            let message = format!("The replication request's {name} header is missing or invalid.");
             Rejection::new("InvalidArgument", message)
         };
         let id = match version.and_then(|text| text.parse().ok()) {

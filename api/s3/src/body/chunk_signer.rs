@@ -28,7 +28,7 @@ pub struct ChunkVerifier {
     amz_date: String,
     scope: String,
     previous_signature: String,
-    expected_signature: String,
+    claimed_signature: String,
     chunk_sha256: Context,
 }
 
@@ -41,14 +41,14 @@ impl ChunkVerifier {
             amz_date: amz_date.to_owned(),
             scope: scope.to_owned(),
             previous_signature: seed_signature.to_owned(),
-            expected_signature: String::new(),
+            claimed_signature: String::new(),
             chunk_sha256: Context::new(&SHA256),
         }
     }
 
     /// Starts a chunk with the given signature.
     pub fn start_chunk(&mut self, signature: &str) {
-        signature.clone_into(&mut self.expected_signature);
+        signature.clone_into(&mut self.claimed_signature);
     }
 
     /// Hashes more of the chunk's data.
@@ -66,7 +66,7 @@ impl ChunkVerifier {
             &self.previous_signature,
             chunk_sha256.as_ref(),
         );
-        self.previous_signature = self.verify(&string_to_sign, &self.expected_signature)?;
+        self.previous_signature = self.verify(&string_to_sign, &self.claimed_signature)?;
         Ok(())
     }
 

@@ -50,8 +50,8 @@ impl<'a> RequestSummary<'a> {
 
     fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
-        // In a copy, the missing resource may be the source, which the path does not name. Omit the
-        // bucket and key in that case.
+        // For a copy request, a NoSuch* error may refer to the source object, whereas the path
+        // names the destination. Omit the bucket and key in that case.
         let may_concern_copy_source =
             self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
         let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.domain)

@@ -92,7 +92,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let retention = parse_retention(input.retention.unwrap_or_default());
-        let access_request = match &retention {
+        let access_with_conditions = match &retention {
             Ok(Some(Retention { mode, until_ms })) => {
                 let (mode, retain_until) = (
                     attributes::retention_mode_name(*mode),
@@ -106,7 +106,7 @@ impl Operations {
             }
             _ => access,
         };
-        retention::require_object_lock(&*self.backend, &access_request)
+        retention::require_object_lock(&*self.backend, &access_with_conditions)
             .await
             .map_err(to_s3_error)?;
         let retention = retention.map_err(to_s3_error)?;
@@ -116,7 +116,7 @@ impl Operations {
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         retention::set_retention(
             &*self.backend,
-            &access_request,
+            &access_with_conditions,
             &key,
             version,
             retention,
@@ -154,10 +154,11 @@ impl Operations {
         let input = request.input;
         let status = input.legal_hold.and_then(|hold| hold.status);
         let status_text = status.as_ref().map(ObjectLockLegalHoldStatus::as_str);
-        let access_request = access.with_condition_keys(condition_keys::from_headers(|name| {
-            status_text.filter(|_| name == attributes::LEGAL_HOLD_HEADER)
-        }));
-        retention::require_object_lock(&*self.backend, &access_request)
+        let access_with_conditions =
+            access.with_condition_keys(condition_keys::from_headers(|name| {
+                status_text.filter(|_| name == attributes::LEGAL_HOLD_HEADER)
+            }));
+        retention::require_object_lock(&*self.backend, &access_with_conditions)
             .await
             .map_err(to_s3_error)?;
         let legal_hold =
@@ -167,9 +168,15 @@ impl Operations {
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
-        amend::change_attributes(&*self.backend, &access_request, &key, version, change)
-            .await
-            .map_err(to_s3_error)?;
+        amend::change_attributes(
+            &*self.backend,
+            &access_with_conditions,
+            &key,
+            version,
+            change,
+        )
+        .await
+        .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
@@ -253,15 +260,15 @@ fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Reje
 fn default_retention_to_dto(
     DefaultRetention {
         mode: retention_mode,
-        count,
+        count: period,
         is_years,
     }: DefaultRetention,
 ) -> ObjectLockRule {
-    let count = i32::try_from(count).ok();
+    let period = i32::try_from(period).ok();
     let (days, years) = if is_years {
-        (None, count)
+        (None, period)
     } else {
-        (count, None)
+        (period, None)
     };
     ObjectLockRule {
         default_retention: Some(dto::DefaultRetention {

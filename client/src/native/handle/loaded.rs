@@ -39,7 +39,7 @@ enum Source {
 }
 
 fn unavailable_error(reason: impl std::fmt::Display) -> Error {
-    let message = format!("The object cannot be read one-sidedly: {reason}.");
+    let message = format!("One-sided RDMA reads are not available for this object: {reason}.");
     permanent_error(ONE_SIDED_UNAVAILABLE, message)
 }
 

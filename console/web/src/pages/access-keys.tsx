@@ -9,14 +9,14 @@ import { type Can, useAction, useLoad } from "../ui/load.ts";
 const KEYS_PER_USER = 2;
 
 export function AccessKeys({ name, can }: { name: string; can: Can }) {
-  const loaded = useLoad(() => listAccessKeys(name), ["keys", name]);
-  const { value: keys, reload } = loaded;
+  const keysLoad = useLoad(() => listAccessKeys(name), ["keys", name]);
+  const { value: keys, reload } = keysLoad;
   const [created, setCreated] = useState<{ id: string; secret: string }>();
   const [keyToDelete, setKeyToDelete] = useState<AccessKey>();
   const [error, run] = useAction(reload);
   return (
     <Section title="Access keys">
-      <Pending load={loaded} />
+      <Pending load={keysLoad} />
       <ErrorNotice error={error} />
       {keys && !keys.length && <p>No access keys. The user needs one to sign in or send requests.</p>}
       {keys && keys.length > 0 && (

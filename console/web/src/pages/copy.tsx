@@ -16,7 +16,7 @@ interface CopyDialogProps {
   folder: string;
   entries: Entry[];
   isMove: boolean;
-  /** Called when objects may have changed, even if the job failed. `isComplete` is true if nothing was left out. */
+  /** Called when objects may have changed, even if the job failed. `isComplete` is true if every object was copied or moved. */
   onChanged: (isComplete: boolean) => void;
   onClose: () => void;
 }

@@ -144,7 +144,7 @@ async fn start_group(
         return Ok(());
     };
     let started_group = factory.start_empty(group).await?;
-    tracing::info!(%group, "started receiving a metadata group on this replica");
+    tracing::info!(%group, "started copying a metadata group that is moving to this replica");
     core.groups.add(started_group);
     Ok(())
 }

@@ -44,7 +44,7 @@ pub enum StartError {
         /// Description of the damage.
         reason: String,
     },
-    /// A Raft core failed to start.
+    /// A Raft group failed to start.
     #[error("failed to start a metadata Raft group: {0}")]
     Raft(String),
     /// Bootstrap was requested, but a cluster already exists.
@@ -61,8 +61,8 @@ pub enum StartError {
     #[error(
         "this cluster was already bootstrapped, but no replica has its data; refusing to replace \
          it with an empty cluster. Check that the disks of the metadata service are mounted. If \
-         they are lost, restore a backup with `tenfour admin restore-metadata`. A new cluster \
-         needs a new id; to bootstrap this one again as an empty cluster, remove its bootstrap markers: {}",
+         they are lost, restore a backup with `tenfour admin restore-metadata`. To start empty, \
+         either use a new cluster id or remove these bootstrap markers: {}",
         markers.iter().map(|marker| marker.display().to_string()).collect::<Vec<_>>().join(" and ")
     )]
     AlreadyBootstrapped {
@@ -88,8 +88,8 @@ pub enum StartError {
     PeersUnreachable(String),
     /// The cluster's stores may contain data that this version cannot read.
     #[error(
-        "the cluster is at level {cluster_level}, but this process supports only level {max_level}: run \
-         a newer version of tenfour. Nothing was changed"
+        "the cluster is at feature level {cluster_level}, but this process supports only level \
+         {max_level}: run a newer version of tenfour. Nothing was changed"
     )]
     UnsupportedFeatureLevel {
         /// The cluster's feature level.

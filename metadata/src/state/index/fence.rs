@@ -1,5 +1,6 @@
-//! Applies fences (ordered changes from the cluster configuration group, group 0) and watermarks
-//! (progress reports from gateways). Neither ever moves the group's state backwards.
+//! Applies two kinds of command to a metadata group. A fence is a numbered configuration change
+//! from group 0; a watermark is a gateway's progress report. Neither ever moves the metadata
+//! group's state backwards.
 
 use super::release::{advance_release_floor, queue_release};
 use super::{IndexTxn, dates, lease_row, malformed, reject, slots, split, usage};
@@ -17,8 +18,8 @@ const REPLIES_PRUNED_MAX: usize = 8192;
 /// Number of most recently ended leases whose replies are kept. A stalled gateway with an older
 /// ended lease can no longer learn the outcome of its commands.
 const ENDED_LEASES_MAX: usize = 64;
-/// Number of map epochs whose slot moves are kept, for commits that were prepared under an older
-/// map.
+/// Number of cluster map epochs whose shard reassignments are kept, for commits that were prepared
+/// under an older map.
 const MOVE_EPOCHS_MAX: usize = 256;
 
 /// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
@@ -43,8 +44,8 @@ pub(super) fn apply(
         Fence::Config(version) => txn.head.config = txn.head.config.max(*version),
         Fence::Epoch(epoch) => txn.head.epoch = txn.head.epoch.max(*epoch),
         Fence::Moves { epoch, moves } => record_moves(txn, fence_number, *epoch, moves)?,
-        // This fence carries only the initial assignment from bootstrap. Later assignments arrive
-        // with splits.
+        // `Fence::Slots` carries only the initial assignment of key slots to metadata groups, made
+        // at bootstrap. Later assignments arrive with splits.
         Fence::Slots(assignment) if slots::last_split_version(txn.table)? == ConfigVersion(0) => {
             slots::KeySlotMap::new(txn.head.group, assignment).save(txn.table);
         }
@@ -62,8 +63,8 @@ pub(super) fn apply(
             config_version,
         } => split::apply_split(txn, *child, slots, *config_version)?,
         Fence::LeaseGranted(lease) => {
-            // A new lease has read nothing yet, so it can never need data that was overwritten or
-            // deleted before this log index.
+            // The holder of a new lease has read nothing yet, so it can never need data that was
+            // overwritten or deleted before this log index.
             let watermark = Watermark {
                 reads_below: txn.log_index,
                 ..Watermark::default()

@@ -4,7 +4,7 @@ use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, NewVersion, RepackPage};
 use tenfour_types::{Attributes, Encryption, EncryptionKind, Versioning};
 
-const IMAGE_BYTES: u32 = 100 << 10;
+const SMALL_OBJECT_BYTES: u32 = 100 << 10;
 
 /// Returns the keys of all repack candidates, scanning `rows_per_query` rows at a time.
 fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
@@ -34,19 +34,19 @@ fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
     }
 }
 
-/// Stores ten image-sized objects in one stripe, one per data shard.
-fn put_ten_images(replica: &mut Replica) {
+/// Stores ten 100 KiB objects in one stripe, one per data shard.
+fn put_ten_small_objects(replica: &mut Replica) {
     for number in 0..10 {
         let id = id(1, 100 + number);
-        let (row, extent) = stripe(super::id(1, 100), 0, 10 * IMAGE_BYTES);
+        let (row, extent) = stripe(super::id(1, 100), 0, 10 * SMALL_OBJECT_BYTES);
         let extent = Extent {
-            offset: number as u32 * IMAGE_BYTES,
-            bytes: IMAGE_BYTES,
+            offset: number as u32 * SMALL_OBJECT_BYTES,
+            bytes: SMALL_OBJECT_BYTES,
             ..extent
         };
         let manifest = manifest(
             id,
-            u64::from(IMAGE_BYTES),
+            u64::from(SMALL_OBJECT_BYTES),
             etag(1),
             Body::Extents(vec![extent]),
         );
@@ -65,9 +65,9 @@ fn put_ten_images(replica: &mut Replica) {
 #[test]
 fn small_objects_spanning_shards_or_in_mostly_dead_stripes_are_repack_candidates() {
     let mut replica = Replica::new();
-    put_ten_images(&mut replica);
+    put_ten_small_objects(&mut replica);
     for (sequence, (name, bytes)) in (1..).zip([
-        ("alone", IMAGE_BYTES),
+        ("alone", SMALL_OBJECT_BYTES),
         ("empty", 0),
         ("large", 300 << 10),
         ("tiny", 1),
@@ -132,7 +132,7 @@ fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
         } = put_command(
             id,
             "versions",
-            u64::from(IMAGE_BYTES),
+            u64::from(SMALL_OBJECT_BYTES),
             etag(1),
             Precondition::None,
         )
@@ -165,9 +165,9 @@ fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
 #[test]
 fn repack_preserves_object_and_releases_old_extents() {
     let mut replica = Replica::new();
-    let image_bytes = u64::from(IMAGE_BYTES);
+    let small_object_bytes = u64::from(SMALL_OBJECT_BYTES);
     replica
-        .apply(&put_envelope(id(1, 1), "k", image_bytes, etag(1)))
+        .apply(&put_envelope(id(1, 1), "k", small_object_bytes, etag(1)))
         .unwrap();
     let (repack, stale_repack) = (
         repack_command(&replica, id(1, 2), "k"),
@@ -176,7 +176,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     assert_eq!(replica.run(id(1, 2), repack), Ok(IndexDone::Done));
     assert_eq!(
         replica.object("k"),
-        Some((id(1, 1), image_bytes)),
+        Some((id(1, 1), small_object_bytes)),
         "the version should be unchanged"
     );
     assert_eq!(
@@ -192,7 +192,10 @@ fn repack_preserves_object_and_releases_old_extents() {
     replica.release_all();
     assert_eq!(
         replica.live_bytes(),
-        [(stripe(id(1, 2), 0, IMAGE_BYTES).0.id, IMAGE_BYTES)]
+        [(
+            stripe(id(1, 2), 0, SMALL_OBJECT_BYTES).0.id,
+            SMALL_OBJECT_BYTES
+        )]
     );
 
     let repack = repack_command(&replica, id(1, 4), "k");

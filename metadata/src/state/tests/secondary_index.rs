@@ -14,7 +14,7 @@ fn shard(index: usize) -> ShardIndex {
 }
 
 /// Stores a one-stripe object, in the placement group that `sequence` selects. Every fifth object
-/// has an override.
+/// has a shard on a disk other than its assigned one (an override).
 fn put(replica: &mut Replica, sequence: u64) {
     let name = format!("k{sequence}");
     let mut command = put_command(id(1, sequence), &name, 5, etag(1), Precondition::None);
@@ -204,13 +204,13 @@ fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
 /// Counts the seeks and rows read from a table.
 struct CountingTable<'a> {
     table: &'a MemoryTable,
-    rows: Cell<u64>,
+    row_count: Cell<u64>,
     seek_count: Cell<u64>,
 }
 
 impl Table for CountingTable<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, crate::table::TableError> {
-        self.rows.update(|rows| rows + 1);
+        self.row_count.update(|row_count| row_count + 1);
         self.table.get(space, key)
     }
     fn scan(
@@ -221,7 +221,7 @@ impl Table for CountingTable<'_> {
     ) -> Result<(), crate::table::TableError> {
         self.seek_count.update(|seeks| seeks + 1);
         self.table.scan(space, start, &mut |key, value| {
-            self.rows.update(|rows| rows + 1);
+            self.row_count.update(|row_count| row_count + 1);
             visit(key, value)
         })
     }
@@ -233,10 +233,10 @@ fn selector_query_reads_only_matching_rows() {
     backfill(&mut replica, 9);
     (1..=8000).for_each(|sequence| put(&mut replica, sequence));
     let measure_query = |selectors: &[StripeSelector]| {
-        let (rows, seek_count) = (Cell::default(), Cell::default());
+        let (row_count, seek_count) = (Cell::default(), Cell::default());
         let counting_table = CountingTable {
             table: &replica.table,
-            rows,
+            row_count,
             seek_count,
         };
         let stripe_count = matching_stripes(&counting_table, selectors, 512)
@@ -244,16 +244,16 @@ fn selector_query_reads_only_matching_rows() {
             .len() as u64;
         (
             stripe_count,
-            counting_table.rows.get(),
+            counting_table.row_count.get(),
             counting_table.seek_count.get(),
         )
     };
-    let (stripe_count, rows, seek_count) =
+    let (stripe_count, row_count, seek_count) =
         measure_query(&[StripeSelector::Group(PlacementGroupId(3))]);
     assert_eq!(stripe_count, 500);
     assert!(
-        rows < 3 * stripe_count && seek_count < 5,
-        "{rows} rows and {seek_count} seeks for {stripe_count} stripes"
+        row_count < 3 * stripe_count && seek_count < 5,
+        "{row_count} rows and {seek_count} seeks for {stripe_count} stripes"
     );
 
     // A node repeats this query to find shards that are assigned to it but stored on other disks.

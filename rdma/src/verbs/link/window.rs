@@ -1,5 +1,5 @@
-//! Grants that the RDMA device enforces. Each grant is a type 2 memory window bound to exactly one
-//! range, one queue pair and one access right.
+//! Remote access permissions (grants), enforced by the RDMA device. Each grant is a type 2 memory
+//! window bound to exactly one range, one queue pair and one access right.
 //!
 //! A window is bound by a work request on the connection itself, so a message posted later cannot
 //! overtake the binding. However, the peer may learn the grant's key through another channel, so
@@ -61,13 +61,13 @@ impl VerbsLink {
     }
 
     /// Grants the peer read or write access to exactly this range. The range lies in the pool, or
-    /// in `host_memory` if that is given.
+    /// in `caller_memory` if that is given.
     pub(crate) fn open_window(
         &self,
         address: u64,
         bytes: u32,
         right: AccessRight,
-        host_memory: Option<Arc<AdoptedMemory>>,
+        caller_memory: Option<Arc<AdoptedMemory>>,
     ) -> Result<GrantKey, GrantError> {
         if self.pair.error().is_some() {
             return Err(GrantError::Disconnected);
@@ -79,15 +79,15 @@ impl VerbsLink {
         if bytes > WINDOW_BYTES_MAX {
             return Err(GrantError::NoResources);
         }
-        let host_memory_for_stats = host_memory.clone();
+        let caller_memory_for_stats = caller_memory.clone();
         let key = self
-            .try_open_window(address, bytes, right, host_memory)
+            .try_open_window(address, bytes, right, caller_memory)
             .map_err(|error| {
                 tracing::warn!(%error, "failed to grant a peer access to memory on the RDMA device");
                 GrantError::NoResources
             })?;
-        if let Some(host) = host_memory_for_stats {
-            host.counters().record_transfer(bytes as usize);
+        if let Some(caller_memory) = caller_memory_for_stats {
+            caller_memory.counters().record_transfer(bytes as usize);
         }
         Ok(key)
     }
@@ -97,7 +97,7 @@ impl VerbsLink {
         address: u64,
         bytes: u32,
         right: AccessRight,
-        host_memory: Option<Arc<AdoptedMemory>>,
+        caller_memory: Option<Arc<AdoptedMemory>>,
     ) -> io::Result<GrantKey> {
         let device = &self.device;
         let mut grant = WindowGrant {
@@ -105,7 +105,7 @@ impl VerbsLink {
             binding: None,
             region: None,
             host_registration: None,
-            host: host_memory,
+            host: caller_memory,
         };
         let is_writable = grant.host.as_ref().is_none_or(|host| host.is_writable());
         let is_dma_buf = grant
