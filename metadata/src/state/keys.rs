@@ -464,7 +464,7 @@ pub(super) fn uploads_of_prefix(upload_tag: u8, bucket: BucketId, prefix: &str) 
 
 /// Appends escaped text to a row key, so that other fields can follow it.
 pub(super) fn with_terminated_text(mut row_key: Vec<u8>, text: &str) -> Vec<u8> {
-    escape(&mut row_key, text);
+    append_escaped(&mut row_key, text);
     row_key.extend([0, 0]);
     row_key
 }

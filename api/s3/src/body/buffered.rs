@@ -104,7 +104,7 @@ where
     let state = Arc::<BodyState>::default();
     let shared_state = state.clone();
     let receive_future = async move {
-        let receive_result = receive_whole_body(body, &limits, &shared_state, &progress).await;
+        let receive_result = receive(body, &limits, &shared_state, &progress).await;
         let verify_result = receive_result.and_then(|bytes| {
             if !is_aws_chunked {
                 verify(&bytes, &expected_digests, &[])?;

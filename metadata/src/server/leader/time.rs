@@ -132,7 +132,7 @@ fn is_time_needed(config: &Config) -> bool {
         .take_while(|(name, _)| name.starts_with(ENCRYPTION_KEY_PREFIX));
     is_used_by_any_bucket(BucketSettings::OBJECT_LOCK)
         || is_used_by_any_bucket("lifecycle")
-        || is_used("replication")
+        || is_used_by_any_bucket("replication")
         || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))
 }
 
