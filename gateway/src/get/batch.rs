@@ -134,7 +134,7 @@ impl Gateway {
             if reader.needs_fetch() {
                 single_reads.push(Box::pin(async move {
                     let result = reader.advance().await.map(drop);
-                    reader.park();
+                    reader.park_buffer();
                     (position, result)
                 }));
             }
@@ -152,7 +152,7 @@ impl Gateway {
         for (_, reader) in readers {
             if let Some((segment, step)) = reader.only_step() {
                 ranges.push((segment.row.clone(), step.stored_range.clone()));
-                steps.push((reader.pages(&segment), step, reader));
+                steps.push((reader.cache_pages_for(&segment), step, reader));
             }
         }
         if ranges.is_empty() {
@@ -169,7 +169,7 @@ impl Gateway {
             reader.pass(&step);
             reader.buffer.add(&step, chunks);
             reader.ready_at = now;
-            reader.park();
+            reader.park_buffer();
         }
     }
 }

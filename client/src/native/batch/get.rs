@@ -273,7 +273,7 @@ impl BatchReader<'_> {
         let reply = loop {
             match call.next_event(response_timeout).await {
                 Event::ItemResults(next_results) if results.len() < indexes.len() => {
-                    results.extend(next_results)
+                    results.extend(next_results);
                 }
                 Event::Reply(reply) => break reply,
                 Event::Broken(grants) => {

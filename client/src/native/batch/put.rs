@@ -185,7 +185,7 @@ impl Client {
                     write_result.map_err(|_| Failure::connection_broken(true))?;
                 }
                 Event::ItemResults(next_results) if results.len() < count => {
-                    results.extend(next_results)
+                    results.extend(next_results);
                 }
                 Event::Reply(reply) => break reply,
                 Event::Broken(_) => return Err(Failure::connection_broken(bodies.is_none())),

@@ -1,6 +1,6 @@
 //! Tests of the replication queue.
 
-use super::splits::{key_names, split, trim};
+use super::splits::{find_key_names, split, trim_until_done};
 use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::replication::{
@@ -324,7 +324,7 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
         .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
         .unwrap();
     parent.count_usage(u32::MAX);
-    let (parent_keys, child_keys) = (key_names(5, false), key_names(7, true));
+    let (parent_keys, child_keys) = (find_key_names(5, false), key_names(7, true));
     for name in parent_keys.iter().chain(&child_keys) {
         put(&mut parent, name, Some(Pending));
     }
