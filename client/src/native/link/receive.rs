@@ -1,10 +1,10 @@
 //! Dispatches a gateway's messages to the pending requests.
 
-use super::{Event, LinkCore, PendingRequest, Reply, open_frame};
+use super::{Event, LinkCore, LinkState, PendingRequest, Reply, open_frame};
 use crate::native::error::Error;
 use std::sync::Arc;
 use tenfour_rdma::Received;
-use tenfour_types::native::{Opener, SHUTTING_DOWN_MESSAGE, ToClient};
+use tenfour_types::native::{Opener, Refusal, Response, SHUTTING_DOWN_MESSAGE, ToClient};
 use tokio::time::Instant;
 
 /// Receives messages until the connection ends, then fails all pending requests.
@@ -58,6 +58,8 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
                 }
             }
             ToClient::ItemResults { id, results } => {
+                let is_unavailable = results.iter().all(|item| is_unavailable(&item.result));
+                record_availability(&mut core.state(), is_unavailable);
                 dispatch(core, id, Event::ItemResults(results));
             }
             ToClient::NodeEndpoints { node, endpoints } => {
@@ -81,10 +83,10 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
                 state.slots.extend(slot);
                 state.is_stopping |=
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
-                let is_unavailable =
-                    matches!(&result, Err(rejection) if rejection.code == "ServiceUnavailable");
-                state.unavailable_since =
-                    is_unavailable.then(|| state.unavailable_since.unwrap_or_else(Instant::now));
+                // The results of a batch's items say whether the gateway is healthy.
+                if !matches!(result, Ok(Response::BatchDone)) {
+                    record_availability(&mut state, is_unavailable(&result));
+                }
                 let Some(PendingRequest { events, grants, .. }) = state.pending.remove(&id) else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
@@ -98,6 +100,15 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
             }
         }
     }
+}
+
+fn is_unavailable(result: &Result<Response, Refusal>) -> bool {
+    matches!(result, Err(rejection) if rejection.code == "ServiceUnavailable")
+}
+
+fn record_availability(state: &mut LinkState, is_unavailable: bool) {
+    state.unavailable_since =
+        is_unavailable.then(|| state.unavailable_since.unwrap_or_else(Instant::now));
 }
 
 /// Delivers an event to a request; drops it if the request is unknown or abandoned.

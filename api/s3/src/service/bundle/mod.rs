@@ -22,13 +22,15 @@ use hyper::http::Extensions;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use output::{Output, Totals};
+use parking_lot::Mutex;
 use quick_xml::escape::minimal_escape;
 use request::{OnError, Options};
 use s3s::route::S3Route;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use serde_json::json;
+use std::collections::HashMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::batch::{self, BatchRead, OpenResult};
@@ -38,7 +40,7 @@ use tenfour_ops::counters::{
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_ops::rejection::slow_down;
 use tenfour_ops::requester::{LookupAuthorizer, Requester};
-use tenfour_ops::transfer::{OpenObject, ReadRange, SourceError};
+use tenfour_ops::transfer::{Authorize as _, OpenObject, ReadRange, SourceError};
 use tenfour_ops::{Backend, actions, now_ms};
 use tenfour_outbound::percent::percent_encode;
 use tenfour_types::{BucketName, ObjectKey, Scaled as _};
@@ -50,7 +52,9 @@ const KEYS_PER_LOOKUP: usize = 256;
 /// objects from being collected.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Memory for all bundles in progress, apart from object data in the gateway's pool.
-const MEMORY_BUDGET_BYTES: u64 = 512 << 20;
+const MEMORY_BUDGET_BYTES: u64 = 1 << 30;
+/// The part of it that one user may hold, so that a user's stalled bundles do not block the others.
+const USER_BUDGET_BYTES: u64 = MEMORY_BUDGET_BYTES / 2;
 /// A bundle is charged this much for its output and its open objects, and more for each key.
 const BUNDLE_OVERHEAD_BYTES: usize = 2 << 20;
 const KEY_OVERHEAD_BYTES: usize = 1 << 10;
@@ -69,6 +73,8 @@ pub struct BundleRoute {
     key_usage: KeyUsageRecorder,
     request_counters: Arc<RequestCounters>,
     memory_budget: MemoryBudget,
+    /// By account, for the users that have a bundle in progress.
+    user_budgets: Mutex<HashMap<String, Weak<MemoryBudget>>>,
 }
 
 #[async_trait::async_trait]
@@ -96,7 +102,23 @@ impl BundleRoute {
             key_usage,
             request_counters,
             memory_budget: MemoryBudget::new(MEMORY_BUDGET_BYTES),
+            user_budgets: Mutex::default(),
         }
+    }
+
+    /// Charges memory to the user and to the gateway, until the result is dropped.
+    async fn reserve_memory(&self, account: &str, bytes: u64) -> Option<impl Send + use<>> {
+        let user_budget = {
+            let mut budgets = self.user_budgets.lock();
+            budgets.retain(|_, budget| budget.strong_count() > 0);
+            let budget = budgets.get(account).and_then(Weak::upgrade);
+            let budget = budget.unwrap_or_else(|| Arc::new(MemoryBudget::new(USER_BUDGET_BYTES)));
+            budgets.insert(account.to_owned(), Arc::downgrade(&budget));
+            budget
+        };
+        let user_permit = user_budget.acquire(bytes).await?;
+        let permit = self.memory_budget.acquire(bytes).await?;
+        Some((permit, user_permit, user_budget))
     }
 
     async fn respond(
@@ -131,7 +153,9 @@ impl BundleRoute {
             .iter()
             .map(|key| KEY_OVERHEAD_BYTES + KEY_COPIES * key.len());
         let memory_bytes = BUNDLE_OVERHEAD_BYTES + key_bytes.sum::<usize>();
-        let memory_permit = self.memory_budget.acquire(memory_bytes as u64).await;
+        let memory_permit = self
+            .reserve_memory(access.account(), memory_bytes as u64)
+            .await;
         let memory_permit = memory_permit.ok_or_else(slow_down)?;
         let to_read = |key: &String| {
             Ok(BatchRead {
