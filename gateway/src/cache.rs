@@ -25,7 +25,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_erasure::{crc64, crc64_combine, crc64_of_blocks, verify_blocks};
 use tenfour_ops::counters::{Counters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
@@ -304,18 +304,22 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// An admission filter: a direct-mapped table of recently read ranges. A range is remembered until
-/// another range takes its slot, which typically takes tens of thousands of reads.
+/// An admission filter: a table of recently read ranges. A range is remembered until two others have
+/// used its slot, which typically takes tens of thousands of reads. With one range per slot, two ranges
+/// that share a slot and are read in turns, as in every epoch of a data set, would never be admitted.
 struct Doorkeeper {
     hasher: RangeHasher,
-    slots: Box<[AtomicU32]>,
+    /// Each holds the 32-bit tags of two ranges.
+    slots: Box<[AtomicU64]>,
 }
 
 impl Doorkeeper {
-    fn new(slot_count: usize) -> Self {
+    fn new(range_count: usize) -> Self {
         Self {
             hasher: RangeHasher::default(),
-            slots: (0..slot_count).map(|_| AtomicU32::new(0)).collect(),
+            slots: (0..range_count.div_ceil(2))
+                .map(|_| AtomicU64::new(0))
+                .collect(),
         }
     }
 
@@ -324,9 +328,15 @@ impl Doorkeeper {
         let hash = self.hasher.hash_one(range);
         let tag = (hash >> 32) as u32;
         let index = hash as usize % self.slots.len().max(1);
-        self.slots
-            .get(index)
-            .is_some_and(|slot| slot.swap(tag, Ordering::Relaxed) == tag)
+        self.slots.get(index).is_some_and(|slot| {
+            // A concurrent update may be lost, which only delays an admission.
+            let tags = slot.load(Ordering::Relaxed);
+            let is_known = [tags as u32, (tags >> 32) as u32].contains(&tag);
+            if !is_known {
+                slot.store(tags << 32 | u64::from(tag), Ordering::Relaxed);
+            }
+            is_known
+        })
     }
 }
 
@@ -381,6 +391,28 @@ mod tests {
                 false
             }
         }
+    }
+
+    #[test]
+    fn ranges_that_share_a_doorkeeper_slot_are_admitted() {
+        let doorkeeper = Doorkeeper::new(2);
+        let stripe = StripeId {
+            meta_group: tenfour_types::MetaGroupId(1),
+            lease: tenfour_types::LeaseId(2),
+            counter: 3,
+        };
+        let read = |start| {
+            doorkeeper.check_and_insert(&StripeRange {
+                stripe,
+                digest: Digest([0; _]),
+                start,
+                end: 9,
+            })
+        };
+        assert_eq!(
+            [0, 1, 0, 1, 2, 0].map(read),
+            [false, false, true, true, false, false]
+        );
     }
 
     #[test]
