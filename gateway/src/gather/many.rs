@@ -1,11 +1,12 @@
 //! Gathers short ranges of many stripes, with one request per node unless that exceeds a limit.
 //! Ranges in the same or in adjacent blocks share a disk read.
 //!
-//! This is only a fast path. It asks each shard's first holder once and never waits for memory. A
-//! range that it does not return is read by a [`Gather`](super::Gather), which also reports damage.
+//! This is only a fast path. It asks each shard's first holder once. A range that it does not
+//! return is read by a [`Gather`](super::Gather), which also reports damage.
 
 use super::are_blocks_intact;
 use super::plan::needed_ranges;
+use crate::memory::Flow;
 use crate::nodes::{FetchManyResponse, Inbox};
 use crate::shared::Shared;
 use bytes::Bytes;
@@ -13,21 +14,21 @@ use std::ops::Range;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_ops::counters::increment;
-use tenfour_rdma::MESSAGE_BYTES_MAX;
+use tenfour_rdma::{Buffer, MESSAGE_BYTES_MAX};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::shard_service::{
     BlockRange, FETCH_MANY_BYTES_MAX, FETCH_MANY_RANGES_MAX, ShardRef,
 };
 use tenfour_types::{NodeId, StripeRow};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 /// Ranges are merged only up to this length, so that they stay in the node's lane for short reads.
 const MERGED_BYTES_MAX: usize = 256 << 10;
 /// Upper bounds on the encoded size of a block checksum, and of the rest of a result or a response.
 const CHECKSUM_BYTES_MAX: usize = 10;
 const FRAMING_BYTES_MAX: usize = 16;
-/// Responses are awaited for this many hedge delays: giving up costs a request for every range.
-const HEDGE_DELAYS_MAX: u32 = 2;
+/// Responses are awaited for at most this many hedge delays.
+const HEDGE_DELAYS_MAX: usize = 8;
 
 /// Blocks to fetch from one shard.
 struct Fetch<'a> {
@@ -46,8 +47,10 @@ struct Chunk {
 }
 
 /// Returns the verified data of each range of a stripe's data, or `None` if it did not arrive.
+/// Waits for memory, so the caller must hold none.
 pub(crate) async fn gather_many(
     shared: &Shared,
+    flow: Flow,
     ranges: &[(Arc<StripeRow>, Range<usize>)],
 ) -> Vec<Option<Vec<Bytes>>> {
     let (fetches, chunk_counts) = plan_fetches(shared, ranges);
@@ -57,16 +60,21 @@ pub(crate) async fn gather_many(
         .map(|count| vec![None; count.max(1)])
         .collect();
     let (requests, inbox) = (split_into_requests(&fetches), Inbox::new());
-    let mut pending_count = 0;
-    for (tag, request) in requests.iter().enumerate() {
-        pending_count += usize::from(send_request(shared, request, &inbox, tag).is_some());
+    let request_bytes =
+        |request: &&[Fetch<'_>]| request.iter().map(|fetch| fetch.blocks.len()).sum();
+    let lengths: Vec<usize> = requests.iter().map(request_bytes).collect();
+    let mut sent_count = 0;
+    if lengths.iter().sum::<usize>() <= shared.memory.pool().capacity_bytes() / 2 {
+        let buffers = shared
+            .memory
+            .take_for(flow, &lengths)
+            .await
+            .unwrap_or_default();
+        for (tag, (request, buffer)) in requests.iter().zip(buffers).enumerate() {
+            sent_count += usize::from(send_request(shared, request, buffer, &inbox, tag).is_some());
+        }
     }
-    let deadline = Instant::now() + HEDGE_DELAYS_MAX * shared.nodes.fetch_hedge_delay();
-    let mut responses = Vec::new();
-    if pending_count > 0 {
-        let all_responses = timeout_at(deadline, inbox.take(pending_count)).await;
-        responses = all_responses.unwrap_or_else(|_| inbox.take_now());
-    }
+    let responses = collect_responses(shared, &inbox, sent_count).await;
     for FetchManyResponse { tag, result } in responses {
         let Some((grant, tables)) = result else {
             continue;
@@ -91,6 +99,29 @@ pub(crate) async fn gather_many(
     }
     let complete_range = |chunks: Vec<Option<Bytes>>| chunks.into_iter().collect();
     chunks.into_iter().map(complete_range).collect()
+}
+
+/// Waits for `count` responses, but not for nodes that lag a hedge delay behind all others. If none
+/// has responded, the nodes are probably all busy, and a request for every range would add to that.
+async fn collect_responses(
+    shared: &Shared,
+    inbox: &Inbox<FetchManyResponse>,
+    count: usize,
+) -> Vec<FetchManyResponse> {
+    let mut responses = Vec::with_capacity(count);
+    for _ in 0..HEDGE_DELAYS_MAX {
+        if responses.len() >= count {
+            break;
+        }
+        let remaining_responses = inbox.take(count - responses.len());
+        let arrived = timeout(shared.nodes.fetch_hedge_delay(), remaining_responses).await;
+        let arrived = arrived.unwrap_or_else(|_| inbox.take_now());
+        if arrived.is_empty() && !responses.is_empty() {
+            break;
+        }
+        responses.extend(arrived);
+    }
+    responses
 }
 
 /// Returns a fetch for each chunk of the ranges whose disks are all ready, and each range's number of
@@ -176,19 +207,16 @@ fn split_into_requests<'a, 'row>(mut fetches: &'a [Fetch<'row>]) -> Vec<&'a [Fet
     requests
 }
 
-/// Returns `None` if the node is not connected or is busy, or memory is short.
+/// Returns `None` if the node is not connected or is busy.
 fn send_request(
     shared: &Shared,
     fetches: &[Fetch<'_>],
+    buffer: Buffer,
     inbox: &Arc<Inbox<FetchManyResponse>>,
     tag: usize,
 ) -> Option<()> {
     let link = shared.nodes.link(fetches.first()?.node)?;
-    let bytes = fetches.iter().map(|fetch| fetch.blocks.len()).sum();
-    let memory = &shared.memory;
-    let buffer = memory
-        .has_headroom_for(bytes)
-        .then(|| memory.pool().try_lease(bytes))??;
+    let bytes = buffer.len();
     let to_block_range = |fetch: &Fetch<'_>| BlockRange {
         shard: fetch.shard,
         offset: fetch.blocks.start as u32,

@@ -155,11 +155,14 @@ impl Gateway {
                 steps.push((reader.cache_pages_for(&segment), step, reader));
             }
         }
-        if ranges.is_empty() {
+        let Some(flow) = steps.first().map(|(_, _, reader)| reader.flow) else {
             return;
-        }
+        };
         let shared = &self.shared;
-        let gather_future = shared.counters.gather.measure(gather_many(shared, &ranges));
+        let gather_future = shared
+            .counters
+            .gather
+            .measure(gather_many(shared, flow, &ranges));
         let results = trace::with_span("read stripes", gather_future).await;
         let now = Instant::now();
         for ((pages, step, reader), chunks) in steps.into_iter().zip(results) {
