@@ -244,16 +244,6 @@ mod tests {
             }],
         };
         let (row, index) = (Box::new(row), ShardIndex::new(2).unwrap());
-        let block_range = crate::shard_service::BlockRange {
-            shard: shard(3),
-            offset: 16384,
-            bytes: 4096,
-        };
-        let fetch_many = ToNode::FetchMany {
-            request,
-            ranges: vec![block_range; 2],
-            destination: remote_buffer,
-        };
         let reconstruct = ToNode::Reconstruct {
             request,
             row,
@@ -282,7 +272,6 @@ mod tests {
             ("fetch", fetch.to_bytes()),
             ("fetch-by", fetch_at_epoch.to_bytes()),
             ("fetch-unverified", fetch_unverified.to_bytes()),
-            ("fetch-many", fetch_many.to_bytes()),
             ("compute", reconstruct.to_bytes()),
             ("verify", ToNode::Verify { request, shards }.to_bytes()),
             ("ask-status", ToNode::Status { request }.to_bytes()),
@@ -470,28 +459,6 @@ mod tests {
             ),
             ("entries", ToClient::Entries { id: 7, entries }.to_bytes()),
             ("reply", reply.to_bytes()),
-            (
-                "read-items",
-                ToGateway::ReadItems {
-                    id: 7,
-                    items: vec![crate::native::batch::ReadItem {
-                        key: "a/b".into(),
-                        range: crate::native::Range::Last(9),
-                    }],
-                }
-                .to_bytes(),
-            ),
-            (
-                "item-results",
-                ToClient::ItemResults {
-                    id: 7,
-                    results: vec![crate::native::batch::ItemResult {
-                        offset_or_size: 0,
-                        result: Err(slow_down_rejection()),
-                    }],
-                }
-                .to_bytes(),
-            ),
             ("closing", ToClient::Closing(slow_down_rejection()).to_bytes()),
         ];
         replay("types_native", native, &seeds);

@@ -70,11 +70,11 @@ impl Fixture {
             .await;
     }
 
-    /// Lets everybody read the keys that match `resource` under `condition`.
+    /// Lets the reader read the keys that match `resource` under `condition`.
     async fn allow_reads(&self, resource: &str, condition: Option<Value>) {
         let mut statement = json!({
             "Effect": "Allow",
-            "Principal": "*",
+            "Principal": { "AWS": "arn:aws:iam::000000000000:user/reader" },
             "Action": "s3:GetObject",
             "Resource": format!("arn:aws:s3:::bucket/{resource}"),
         });
