@@ -1,7 +1,7 @@
-"""Replication under killed processes, a cut link and lost responses: between two clusters, with a failover and the way back; or into another store.
+"""Replication under killed processes, a cut link and lost responses: between two clusters, with a failover and the way back; or into MinIO.
 
 usage: replication.py TENFOUR DIRECTORY two-clusters
-       replication.py TENFOUR DIRECTORY foreign ENDPOINT ACCESS_KEY SECRET_KEY     a store on loopback. Needs boto3.
+       replication.py TENFOUR DIRECTORY minio ENDPOINT ACCESS_KEY SECRET_KEY     a MinIO on loopback. Needs boto3.
 """
 
 import contextlib
@@ -219,16 +219,21 @@ def assert_same(source: Any, destination: Any, keeps_identity: bool) -> None:
 
 
 @contextlib.contextmanager
-def load(s3: Any) -> Iterator[None]:
-    """Writes, tags and deletes a few keys. A request that fails may or may not have taken effect."""
-    should_stop = threading.Event()
+def load(s3: Any) -> Iterator[Callable[[], None]]:
+    """Writes, tags and deletes a few keys, and yields a function that waits for more writes. A request that fails may have taken effect."""
+    should_stop, written_keys = threading.Event(), []
+
+    def wait_for_writes() -> None:
+        wanted_count = len(written_keys) + 25
+        wait_for("writes", lambda: len(written_keys) >= wanted_count)
 
     def run() -> None:
-        while not should_stop.wait(0.04):
+        while not should_stop.wait(0.01):
             key, choice = f"load/{random.randrange(30)}", random.random()
             with contextlib.suppress(BotoCoreError, ClientError):
                 if choice < 0.65:
                     put(s3, key, random.randbytes(random.choice([0, 10, 10, 300_000])))
+                    written_keys.append(key)
                 elif choice < 0.85:
                     s3.put_object_tagging(Bucket=BUCKET, Key=key, Tagging={"TagSet": [{"Key": "n", "Value": str(choice)}]})
                 else:
@@ -238,7 +243,7 @@ def load(s3: Any) -> Iterator[None]:
     thread = threading.Thread(target=run)
     thread.start()
     try:
-        yield
+        yield wait_for_writes
     finally:
         should_stop.set()
         thread.join()
@@ -264,9 +269,9 @@ def in_days(days: int) -> datetime:
 
 
 def survive_faults(source: Cluster, link: Link, victims: list[tuple[Cluster, str]]) -> None:
-    link.loss_rate = 0.1
-    with load(source.s3):
-        time.sleep(2)
+    link.loss_rate = 0.15
+    with load(source.s3) as wait_for_writes:
+        wait_for_writes()
         link.is_cut = True
         put(source.s3, "while-cut")
         put_parts(source.s3, "parts")
@@ -275,14 +280,15 @@ def survive_faults(source: Cluster, link: Link, victims: list[tuple[Cluster, str
         report = source.attempt("status")
         assert "Replication is failing" in report.stdout and f"replication of {BUCKET}:" in report.stdout, report
         assert source.metric("tenfour_replication_oldest_pending_seconds") >= 2
-        source.json("admin split-group 1")
+        source.json("admin split-group 1 --yes")
         link.is_cut = False
         for cluster, name in victims:
-            time.sleep(1)
+            wait_for_writes()
             cluster.kill(name)
-    source.drain()
+    wait_for("a lost response", lambda: link.lost_responses)
     link.loss_rate = 0
-    assert link.lost_responses > 0 and status_of(source.s3, "while-cut") == "COMPLETED"
+    source.drain()
+    assert status_of(source.s3, "while-cut") == "COMPLETED"
     assert source.queue()["failed_versions"] == 0, source.attempt(f"admin replication failures {BUCKET}").stdout
 
 
@@ -385,7 +391,7 @@ def two_clusters(stack: contextlib.ExitStack) -> None:
     wait_for("the queue to be discarded", lambda: status_of(east.s3, "wanted/2") is None)
 
 
-def foreign(stack: contextlib.ExitStack, endpoint: str, keys: tuple[str, str]) -> None:
+def into_minio(stack: contextlib.ExitStack, endpoint: str, keys: tuple[str, str]) -> None:
     east, link, store = Cluster(stack, "east", 2), Link(endpoint), connect("s3", endpoint, keys)
     east.add_remote("west", link.endpoint, keys)
     write_existing_objects(east.s3)
@@ -399,7 +405,10 @@ def foreign(stack: contextlib.ExitStack, endpoint: str, keys: tuple[str, str]) -
 
     # The store has no key service, and must not get the plaintext instead.
     put(east.s3, "encrypted", ServerSideEncryption="AES256")
+    # MinIO would store this as a new version of "history".
+    put(east.s3, "/history")
     east.drain()
+    assert status_of(east.s3, "/history") == "FAILED"
     assert status_of(east.s3, "encrypted") == "FAILED" and store.list_objects_v2(Bucket=BUCKET, Prefix="encrypted")["KeyCount"] == 0
 
 
@@ -407,4 +416,4 @@ with contextlib.ExitStack() as clusters:
     if sys.argv[3] == "two-clusters":
         two_clusters(clusters)
     else:
-        foreign(clusters, sys.argv[4], (sys.argv[5], sys.argv[6]))
+        into_minio(clusters, sys.argv[4], (sys.argv[5], sys.argv[6]))

@@ -107,23 +107,31 @@ impl BucketReplication {
         let Self {
             pending, failed, ..
         } = self;
-        let mut text = format!("{} pending ({})", pending.versions, ByteSize(pending.bytes));
+        let mut clauses = Vec::new();
         if pending.versions > 0 {
-            text += &format!(
-                ", the oldest for {}",
-                format_elapsed(self.oldest_pending_seconds)
+            let (size, age) = (
+                ByteSize(pending.bytes),
+                format_elapsed(self.oldest_pending_seconds),
             );
+            clauses.push(format!(
+                "{} pending ({size}), the oldest for {age}",
+                pending.versions
+            ));
         }
         if failed.versions > 0 {
-            text += &format!("; {} failed ({})", failed.versions, ByteSize(failed.bytes));
+            clauses.push(format!(
+                "{} failed ({})",
+                failed.versions,
+                ByteSize(failed.bytes)
+            ));
         }
         if self.is_scanning {
-            text += "; scanning existing objects";
+            clauses.push("scanning existing objects".to_owned());
         }
         if !self.error.is_empty() {
-            text += &format!("; retrying after an error: {}", self.error);
+            clauses.push(format!("retrying after an error: {}", self.error));
         }
-        text
+        clauses.join("; ")
     }
 
     pub fn as_json(&self) -> Value {

@@ -29,7 +29,7 @@ fn replication_between_two_clusters_survives_faults_and_a_failover() {
 fn replication_into_minio_creates_no_duplicates() {
     if let Some(minio) = Minio::start() {
         run_scenario(&[
-            "foreign",
+            "minio",
             &minio.endpoint,
             Minio::ACCESS_KEY,
             Minio::SECRET_KEY,

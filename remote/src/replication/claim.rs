@@ -6,20 +6,43 @@ use super::source::Source;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::replication::{Attempt, Task, TaskChange};
 use tenfour_ops::now_ms;
-use tenfour_types::Scaled as _;
+use tenfour_types::{BucketId, ObjectKey, Scaled as _};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 /// How long a claim lasts without renewal. It is also the time that the last request of a killed
 /// gateway has to take effect before another gateway looks for its result.
-const CLAIM_DURATION: Duration = Duration::from_secs(30);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+const CLAIM_DURATION: Duration = Duration::from_secs(15);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 
 pub(super) struct Claim<'a> {
     source: &'a Source,
     task: &'a Task,
     /// Locked while a change is committed, so that changes apply in order.
     attempt: Mutex<Attempt>,
+}
+
+/// Excludes this gateway's other lanes from a key, which a claim does not. Two lanes can have the
+/// same key while a metadata group splits.
+pub(super) struct KeyLock<'a> {
+    source: &'a Source,
+    key: (BucketId, ObjectKey),
+}
+
+impl<'a> KeyLock<'a> {
+    pub(super) fn acquire(source: &'a Source, task: &Task) -> Result<Self, Failure> {
+        let key = (source.bucket, task.key.clone());
+        if !source.shared.locked_keys.lock().insert(key.clone()) {
+            return Err(Failure::Superseded);
+        }
+        Ok(Self { source, key })
+    }
+}
+
+impl Drop for KeyLock<'_> {
+    fn drop(&mut self) {
+        self.source.shared.locked_keys.lock().remove(&self.key);
+    }
 }
 
 impl<'a> Claim<'a> {
@@ -50,6 +73,7 @@ impl<'a> Claim<'a> {
                 .and_then(|attempt| attempt.upload_id.clone()),
         };
         let change = TaskChange::Claim {
+            revision: Some(task.revision),
             expected: task.attempt.clone(),
             attempt: attempt.clone(),
         };
@@ -63,25 +87,28 @@ impl<'a> Claim<'a> {
 
     /// Records the multipart upload, so that the next attempt can abort it.
     pub(super) async fn set_upload(&self, upload_id: &str) -> Result<(), Failure> {
-        self.attempt.lock().await.upload_id = Some(upload_id.to_owned());
-        self.renew().await
+        self.renew(Some(upload_id)).await
     }
 
     /// Renews the claim until that fails, and returns why. The transfer must then stop.
     pub(super) async fn keep(&self) -> Failure {
         loop {
             sleep(RENEWAL_INTERVAL.scaled()).await;
-            if let Err(failure) = self.renew().await {
+            if let Err(failure) = self.renew(None).await {
                 return failure;
             }
         }
     }
 
-    async fn renew(&self) -> Result<(), Failure> {
+    async fn renew(&self, new_upload_id: Option<&str>) -> Result<(), Failure> {
         let mut attempt = self.attempt.lock().await;
         let expected = Some(attempt.clone());
         attempt.expires_ms = expiry_ms();
+        if let Some(upload_id) = new_upload_id {
+            attempt.upload_id = Some(upload_id.to_owned());
+        }
         let change = TaskChange::Claim {
+            revision: None,
             expected,
             attempt: attempt.clone(),
         };

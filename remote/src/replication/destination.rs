@@ -19,6 +19,8 @@ pub(super) struct Target {
     pub(super) destination: Destination,
     /// Set if the bucket is in a tenfour cluster.
     fingerprint: Option<String>,
+    /// Whether the store would write `/a` as `a`, as MinIO does without reporting an error.
+    pub(super) strips_leading_slashes: bool,
 }
 
 /// The result of looking up a version at the destination.
@@ -39,6 +41,9 @@ impl Target {
         let request = client.request(Method::GET, &destination.bucket, "");
         let response = request.query("versioning", "").send().await?;
         let fingerprint = response.header(FINGERPRINT_HEADER).map(str::to_owned);
+        let strips_leading_slashes = response
+            .header("server")
+            .is_some_and(|name| name.starts_with("MinIO"));
         if element_text(&response.text().await?, "Status").as_deref() != Some("Enabled") {
             return Err(RemoteError::Configuration(
                 "the destination bucket must have versioning enabled".to_owned(),
@@ -48,6 +53,7 @@ impl Target {
             client,
             destination: destination.clone(),
             fingerprint,
+            strips_leading_slashes,
         })
     }
 

@@ -2,6 +2,8 @@
 
 use super::failure::Failure;
 use crate::remotes::Clients;
+use parking_lot::Mutex;
+use std::collections::HashSet;
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::replication::{QueueChange, Task, TaskChange};
 use tenfour_metadata_client::api::{Bucket, Config, IndexQuery, IndexResponse, Part};
@@ -11,7 +13,7 @@ use tenfour_ops::transfer::{
 };
 use tenfour_ops::{Backend, GroupSelector, OpError};
 use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{BucketId, LeaseId, Manifest, MetaGroupId, VersionRef};
+use tenfour_types::{BucketId, LeaseId, Manifest, MetaGroupId, ObjectKey, VersionRef};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of versions that a gateway works on at a time, over all its lanes.
@@ -36,6 +38,7 @@ pub(super) struct Shared {
     pub(super) host: Arc<dyn Host>,
     pub(super) clients: Clients,
     pub(super) transfers: Semaphore,
+    pub(super) locked_keys: Mutex<HashSet<(BucketId, ObjectKey)>>,
     sending_mib: Semaphore,
 }
 
@@ -45,6 +48,7 @@ impl Shared {
             host,
             clients: Clients::default(),
             transfers: Semaphore::new(TRANSFERS_MAX),
+            locked_keys: Mutex::default(),
             sending_mib: Semaphore::new(SENDING_MIB_MAX as usize),
         }
     }

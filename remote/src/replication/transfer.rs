@@ -7,7 +7,7 @@
 //!   and locks.
 
 use super::attributes::{self, active_retention};
-use super::claim::Claim;
+use super::claim::{Claim, KeyLock};
 use super::destination::{Lookup, Target};
 use super::failure::Failure;
 use super::source::Source;
@@ -49,6 +49,7 @@ impl Transfer<'_> {
     /// present revision, so that the key's next version may follow.
     pub(super) async fn run(&self) -> Result<(), Failure> {
         let _permit = self.source.shared.transfers.acquire().await;
+        let _key_lock = KeyLock::acquire(self.source, &self.view.task)?;
         let (task, revision) = (&self.view.task, self.view.task.revision);
         let change = match self.replicate().await {
             Ok(replica_id) => TaskChange::Complete {
@@ -69,6 +70,11 @@ impl Transfer<'_> {
     /// Returns the replica's version id.
     async fn replicate(&self) -> Result<Option<String>, Failure> {
         let (task, original) = (&self.view.task, self.read_original().await?);
+        if self.target.strips_leading_slashes && self.key().starts_with('/') {
+            return Err(Failure::Permanent(
+                "the destination cannot store a key that starts with a slash".to_owned(),
+            ));
+        }
         let known_id = if self.target.keeps_identity() {
             Some(self.id_at_tenfour(&original).await?)
         } else {

@@ -95,7 +95,7 @@ fn find_replication_config(
 
 async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
     let buckets = replication::fetch(metadata).await?;
-    let (config, mut rows, mut results) = (metadata.config(), Vec::new(), Vec::new());
+    let (config, mut results) = (metadata.config(), Vec::new());
     for (name, state) in buckets {
         // The configuration may have been deleted since the queues were read.
         let Ok((_, replication)) = find_replication_config(&config, &BucketName::new(&name)?)
@@ -105,12 +105,10 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
         let (destination, mut result) = (replication.destination.to_string(), state.as_json());
         (result["bucket"], result["destination"]) = (json!(name), json!(destination));
         results.push(result);
-        rows.push(vec![name, destination, state.describe()]);
+        outln!(session, "{name} to {destination}: {}", state.describe());
     }
-    if rows.is_empty() {
+    if results.is_empty() {
         outln!(session, "no bucket has a replication configuration");
-    } else {
-        session.table(&["BUCKET", "DESTINATION", "STATE"], &rows);
     }
     session.set_result(json!({ "buckets": results }));
     Ok(())
@@ -165,19 +163,16 @@ async fn list_failures(
     let is_truncated = tasks.len() > limit;
     tasks.sort_by(|a, b| (&a.key, a.version).cmp(&(&b.key, b.version)));
     tasks.truncate(limit);
-    let to_row = |task: &Task| {
-        vec![
-            format!("{:?}", task.key),
-            task.version.to_string(),
-            ByteSize(task.size).to_string(),
-            task.error.clone(),
-        ]
-    };
+    for task in &tasks {
+        let (key, version, size) = (&task.key, task.version, ByteSize(task.size));
+        outln!(
+            session,
+            "{key:?} (version {version}, {size}): {}",
+            task.error
+        );
+    }
     if tasks.is_empty() {
         outln!(session, "no version has failed to replicate");
-    } else {
-        let rows: Vec<_> = tasks.iter().map(to_row).collect();
-        session.table(&["KEY", "VERSION", "SIZE", "REASON"], &rows);
     }
     if is_truncated {
         outln!(

@@ -13,7 +13,7 @@ use super::{IndexTxn, check_bucket_and_key, list_versions, malformed, reject};
 use crate::state::keys;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::replication::{
-    Attempt, QueueChange, ReplicationStatus, Scan, TaskChange, TaskState,
+    QueueChange, ReplicationStatus, Scan, TaskChange, TaskState,
 };
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexRejection, IndexReply, VersionListEntry, VersionsRequest,
@@ -80,11 +80,18 @@ fn change_task(
             .is_some_and(|task| task.revision == *revision)
     };
     let new_status = match change {
-        TaskChange::Claim { expected, attempt } => {
-            let has_same_holder = |old_attempt: &Attempt| old_attempt.holder == attempt.holder;
-            let Some(mut task) = pending_task.filter(|task| {
-                task.attempt == *expected || task.attempt.as_ref().is_some_and(has_same_holder)
-            }) else {
+        TaskChange::Claim {
+            revision,
+            expected,
+            attempt,
+        } => {
+            let is_current_revision = revision.as_ref().is_none_or(has_revision);
+            // A retransmitted claim finds its own attempt.
+            let can_claim = |task: &Task| {
+                (is_current_revision && task.attempt == *expected)
+                    || task.attempt.as_ref() == Some(attempt)
+            };
+            let Some(mut task) = pending_task.filter(can_claim) else {
                 return Ok(Err(IndexRejection::PreconditionFailed));
             };
             task.attempt = Some(attempt.clone());

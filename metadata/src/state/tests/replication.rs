@@ -230,6 +230,7 @@ fn only_one_of_two_gateways_claims_a_task() {
     put(&mut replica, "a", Some(Pending));
     let task = pending_tasks(&replica).remove(0);
     let claim = |holder| TaskChange::Claim {
+        revision: Some(task.revision),
         expected: None,
         attempt: Attempt {
             holder: LeaseId(holder),

@@ -108,9 +108,11 @@ pub enum QueueChange {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskChange {
-    /// Replaces a pending task's attempt, if the stored attempt equals `expected` or has the same
-    /// holder as the new one. Fails with `PreconditionFailed` otherwise.
+    /// Replaces a pending task's attempt, if it is still `expected`. Fails with
+    /// `PreconditionFailed` otherwise.
     Claim {
+        /// The revision that the task must have, unless the claim is being renewed.
+        revision: Option<u64>,
         expected: Option<Attempt>,
         attempt: Attempt,
     },
