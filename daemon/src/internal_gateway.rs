@@ -3,6 +3,7 @@
 use crate::config::ClusterSection;
 use crate::process::shutdown_signal;
 use anyhow::{Result, bail};
+use tenfour_gateway::jobs::COMMAND_GATEWAY_SUFFIX;
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_rdma::Fabric;
 
@@ -35,9 +36,10 @@ pub async fn with_internal_gateway<T>(
 /// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or is
 /// interrupted, because a leftover lease would delay garbage collection.
 pub async fn with_gateway<T>(
-    config: GatewayConfig,
+    mut config: GatewayConfig,
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,
 ) -> Result<T> {
+    config.name.push_str(COMMAND_GATEWAY_SUFFIX);
     // Listen for signals in a separate task, so that a signal is not missed while the gateway
     // starts.
     let signal_task = tokio::spawn(shutdown_signal(false));

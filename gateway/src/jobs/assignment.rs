@@ -12,6 +12,10 @@ use tenfour_types::{LeaseId, MetaGroupId, Scaled};
 /// ten seconds.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// Ends the name of a gateway that runs inside an operator's command. Such a gateway runs no
+/// background jobs, so none are assigned to it.
+pub const COMMAND_GATEWAY_SUFFIX: &str = "/command";
+
 impl Gateway {
     /// Whether the group is currently assigned to this gateway.
     pub(crate) async fn is_assigned(&self, group: MetaGroupId) -> Result<bool, MetadataError> {
@@ -50,6 +54,7 @@ fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     };
     let mut live_leases: Vec<LeaseId> = status
         .gateways()
+        .filter(|(_, name)| !name.ends_with(COMMAND_GATEWAY_SUFFIX))
         .map(|(lease, _)| lease)
         .filter(is_alive)
         .collect();
@@ -72,7 +77,7 @@ mod tests {
 
     #[test]
     fn groups_are_distributed_among_live_gateways() {
-        let names = ["a", "gone", "b"].map(str::to_owned);
+        let names = ["a", "gone", "b", "host/command"].map(str::to_owned);
         let status = ClusterStatus {
             leases: (1..).map(LeaseId).zip(names).collect(),
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 9_000), (LeaseId(2), 3_600_000)]),

@@ -12,3 +12,5 @@ pub(crate) mod lifecycle;
 pub(crate) mod repack;
 mod replication;
 pub(crate) mod restripe;
+
+pub use assignment::COMMAND_GATEWAY_SUFFIX;
