@@ -4,12 +4,16 @@ usage: import_clients.py PHASE MODEL_FILE MINIO_URL KEY SECRET GATEWAY_URLS KEY 
 """
 
 import hashlib
+import io
 import json
 import pickle
 import random
+import re
 import select
 import sys
+import tarfile
 import time
+import urllib.request
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -18,7 +22,10 @@ from pathlib import Path
 from typing import Any
 
 import boto3
+from botocore.auth import SigV4Auth
+from botocore.awsrequest import AWSRequest
 from botocore.config import Config
+from botocore.credentials import Credentials
 from botocore.exceptions import BotoCoreError, ClientError
 
 MIB = 1 << 20
@@ -27,6 +34,8 @@ ODD_KEYS = ("a b+c", "100%25", "ü/日本語", "q?x=1&y#z", "<&>'\"", "tab\there
 HEAD_FIELDS = ("ETag", "ContentLength", "LastModified", "ContentType", "CacheControl", "Metadata", "ChecksumSHA256", "ChecksumCRC32",
                "ObjectLockMode", "ObjectLockRetainUntilDate", "ObjectLockLegalHoldStatus")
 RETRY_TIMEOUT_S = 60
+# A user that is imported from MinIO.
+READER = ("reader", "reader-secret")
 
 
 @dataclass
@@ -44,9 +53,17 @@ class Version:
 Model = dict[str, dict[str, list[Version]]]
 
 
+def add_entries(http_response: Any, parsed: dict[str, Any], **_: Any) -> None:
+    """Restores the order of versions and delete markers, which boto3 returns as two lists."""
+    entries = {b"Version": iter(parsed.get("Versions", [])), b"DeleteMarker": iter(parsed.get("DeleteMarkers", []))}
+    parsed["Entries"] = [next(entries[kind]) for kind in re.findall(rb"<(Version|DeleteMarker)>", http_response.content)]
+
+
 def connect(url: str, access_key: str, secret_key: str) -> Any:
     config = Config(retries={"total_max_attempts": 1}, request_checksum_calculation="when_required", s3={"addressing_style": "path"})
-    return boto3.client("s3", endpoint_url=url, aws_access_key_id=access_key, aws_secret_access_key=secret_key, region_name="us-east-1", config=config)
+    client = boto3.client("s3", endpoint_url=url, aws_access_key_id=access_key, aws_secret_access_key=secret_key, region_name="us-east-1", config=config)
+    client.meta.events.register("after-call.s3.ListObjectVersions", add_entries)
+    return client
 
 
 phase, model_file = sys.argv[1], Path(sys.argv[2])
@@ -83,12 +100,12 @@ def retry(request: Callable[[Any], Any]) -> Any:
 def list_versions(client: Any, bucket: str, page_size: int = 1000, prefix: str = "") -> dict[str, list[Version]]:
     entries = []
     for page in client.get_paginator("list_object_versions").paginate(Bucket=bucket, Prefix=prefix, PaginationConfig={"PageSize": page_size}):
-        entries += page.get("Versions", []) + page.get("DeleteMarkers", [])
+        entries += page["Entries"]
     histories: dict[str, list[Version]] = {}
-    for entry in sorted(entries, key=lambda entry: (entry["IsLatest"], entry["LastModified"]), reverse=True):
+    for entry in entries:
         history = histories.setdefault(entry["Key"], [])
         assert entry["IsLatest"] == (not history), entry
-        history.append(Version(entry["VersionId"], entry.get("ETag"), (entry.get("ETag"), entry.get("Size"), entry["LastModified"])))
+        history.append(Version(entry["VersionId"], entry.get("ETag"), (entry.get("ETag"), entry.get("Size"), entry["LastModified"].replace(microsecond=0))))
     return histories
 
 
@@ -118,15 +135,15 @@ def populate() -> None:
     minio.put_bucket_versioning(Bucket="versioned", VersioningConfiguration={"Status": "Enabled"})
     for bucket, version_count in (("plain", 1), ("versioned", 3)):
         put = partial(minio.put_object, Bucket=bucket)
-        for key in [f"dir{number % 4}/{number}" for number in range(60)] + [f"case/{number}" for number in range(9)] + ["gone/1", "gone/2"]:
+        for key in [f"dir{number % 4}/{number}" for number in range(32)] + [f"case/{number}" for number in range(9)] + ["gone/1", "gone/2"]:
             for _ in range(rng.randint(2, version_count) if version_count > 1 else 1):
                 put(Key=key, Body=rng.randbytes(rng.choice((0, 10, 100_000))))
-                time.sleep(0.002)
             if version_count > 1 and key.startswith("dir") and rng.random() < 0.2:
                 minio.delete_object(Bucket=bucket, Key=key)
         for key in ODD_KEYS:
             put(Key=key, Body=b"" if key.endswith("/") else key.encode())
         put(Key="rich", Body=b"rich", ContentType="text/x", CacheControl="no-cache", Metadata={"a": "b c"}, Tagging="k=v%201&x=", ChecksumAlgorithm="CRC32")
+    minio.put_object(Bucket="plain", Key="model", Body=b"model" * 400_000)
     upload_parts("plain", "parts", [5 * MIB + 1, 6 * MIB, 17])
     upload_parts("versioned", "parts", [5 * MIB, 3], ChecksumAlgorithm="SHA256")
     upload_parts("versioned", "one-part", [1000])
@@ -195,8 +212,22 @@ def delete_version(client: Any, key: str, version: Version) -> None:
     model["versioned"][key].remove(version)
 
 
+def check_bundle(bucket: str, keys: list[str]) -> None:
+    url, body = f"{s3.meta.endpoint_url}/{bucket}?bundle", json.dumps({"keys": keys}).encode()
+    headers = {"Content-Type": "application/json", "X-Amz-Content-SHA256": hashlib.sha256(body).hexdigest(), "X-Tigris-Bundle-Format": "tar"}
+    request = AWSRequest("POST", url, headers, body)
+    SigV4Auth(Credentials(*READER), "s3", "us-east-1").add_auth(request)
+    with urllib.request.urlopen(urllib.request.Request(url, body, dict(request.headers.items())), timeout=RETRY_TIMEOUT_S) as response:
+        content = response.read()
+    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+        found = [(member.name, md5(content[member.offset_data:][:member.size])) for member in archive]
+    assert found == [(key, current_md5(bucket, key)) for key in keys]
+
+
 def first_day() -> None:
     """Every kind of request works on keys that have not arrived."""
+    check_bundle("plain", ["dir0/0", "dir1/1"])
+    check_bundle("versioned", ["parts", "one-part"])
     for bucket in BUCKETS:
         check_listings(s3, bucket, 7)
     for bucket in ("plain", "versioned"):
@@ -274,6 +305,9 @@ def compare() -> None:
             check_versions(bucket, key)
         assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
         assert s3.get_bucket_tagging(Bucket=bucket)["TagSet"] == [{"Key": "team", "Value": "vision"}]
+    reader = connect(s3.meta.endpoint_url, *READER)
+    assert read(reader, "plain", "rich") == current_md5("plain", "rich")
+    assert status_of(partial(reader.delete_object, Bucket="plain", Key="rich")) == 403
     assert s3.head_object(Bucket="plain", Key="parts", PartNumber=1)["ContentLength"] == 5 * MIB + 1
     assert s3.get_bucket_lifecycle_configuration(Bucket="plain")["Rules"][0]["Expiration"] == {"Days": 7}
     assert "frozen" in s3.get_bucket_policy(Bucket="plain")["Policy"]

@@ -2,13 +2,17 @@
 //! clients, and knows what each bucket must contain.
 
 use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, python_tool, send_signal, tenfour_binary,
+    ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, python_tool, send_signal,
+    tenfour_binary,
 };
 use crate::minio::Minio;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
+use tenfour_client::native::{Client, ClientConfig, OpenOptions};
+use tenfour_daemon::config::{self, GatewayFile};
+use tenfour_rdma::Fabric;
 
 const BUCKETS: [&str; 3] = ["plain", "versioned", "locked"];
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -66,6 +70,47 @@ impl Sites {
         assert!(status.success(), "the phase {phase} failed");
     }
 
+    /// Creates a read-only user in MinIO, and imports it.
+    fn import_reader(&self) {
+        for line in [
+            "user add minio reader reader-secret",
+            "policy attach minio readonly --user reader",
+            "cluster iam export minio --output iam.zip",
+        ] {
+            let words: Vec<&str> = ["admin"].into_iter().chain(line.split(' ')).collect();
+            self.minio.mc(&words);
+        }
+        self.tenfour(&format!(
+            "import iam {}",
+            self.minio.path().join("iam.zip").display()
+        ));
+    }
+
+    /// A handle pins a stored version, so opening one waits for the copy.
+    async fn read_through_a_handle(&self) {
+        let gateway: GatewayFile =
+            config::read(&self.cluster.dir.join("gateway-1/config.toml")).expect("a configuration");
+        let listeners = Fabric::Auto
+            .listen_endpoints(&gateway.rdma_listen)
+            .expect("endpoints");
+        let mut config = ClientConfig::new("reader", "reader-secret");
+        config.endpoints = listeners
+            .into_iter()
+            .map(|listener| listener.endpoint)
+            .collect();
+        let client = Client::connect(config).await.expect("a connection");
+        let handle = client
+            .open("plain", "model", &OpenOptions::default())
+            .await
+            .expect("a handle");
+        let mut data = [0; 5];
+        handle
+            .read_at(5 * 100_000, &mut data)
+            .await
+            .expect("a read");
+        assert_eq!(&data, b"model");
+    }
+
     fn wait_until(&self, is_reached: impl Fn(&[Value]) -> bool) {
         let started_at = Instant::now();
         loop {
@@ -85,8 +130,9 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     let (Some(python), Some(minio)) = (python_tool("python"), Minio::start()) else {
         return;
     };
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
     let mut sites = Sites {
-        cluster: TestCluster::start(&test_dir, 2, &[]),
+        cluster: TestCluster::start(&test_dir, 2, &["--nodes", "3", "--rdma", &rdma_address]),
         minio,
         python,
     };
@@ -117,7 +163,9 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
             "{result}"
         );
     }
+    sites.import_reader();
     sites.run_clients("first-day");
+    block_on(sites.read_through_a_handle());
     for line in [
         "import finish --bucket plain",
         "import verify --bucket plain",
