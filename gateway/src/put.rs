@@ -37,8 +37,8 @@ use std::task::Poll;
 use tenfour_encryption::plaintext_bytes;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::StripeTicket;
-use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IndexDone};
-use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part, Precondition};
+use tenfour_metadata_client::api::index::IndexDone;
+use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
 use tenfour_ops::attributes::{self, split};
 use tenfour_ops::counters::increment;
 use tenfour_ops::identity::VersionIdentity;
@@ -243,13 +243,8 @@ impl Gateway {
             rows,
             extents,
             transports,
-            batch,
+            batch: _batch,
         } = durable_data;
-        // The commit may wait for an import, and the next batch must not wait with it.
-        let _batch = batch.filter(|_| {
-            !matches!(destination, Destination::Object { precondition, .. } if *precondition != Precondition::None)
-                || !authorization.bucket.settings.documents.contains_key(IMPORT_DOCUMENT)
-        });
         let modified_ms = now_ms();
         let bucket_id = authorization.bucket.id;
         // Set from the bucket configuration against which the command was last authorized.

@@ -46,7 +46,7 @@ const EARLY_PULLS_MAX: usize = 4;
 /// The bucket setting [`IMPORT_DOCUMENT`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ImportSettings {
-    /// The number of the current pass over the source.
+    /// Identifies the current pass over the source by its start, in milliseconds since the Unix epoch.
     pub pass: u64,
     pub remote: String,
     /// The bucket at the remote.
@@ -112,11 +112,21 @@ impl From<ImportError> for AccessError {
     }
 }
 
+/// Identifies the copies that can stand in for each other.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct CopyId {
+    bucket: BucketId,
+    key: ObjectKey,
+    version: VersionId,
+    /// A request must not wait for a copy that the job's rate limit slows down.
+    is_rate_limited: bool,
+}
+
 /// The state that a gateway's imports share.
 pub struct Imports {
     clients: Clients,
     /// The versions being copied. Each channel closes when its copy ends.
-    copies: Mutex<HashMap<(BucketId, ObjectKey, VersionId), watch::Receiver<()>>>,
+    copies: Mutex<HashMap<CopyId, watch::Receiver<()>>>,
     demand_pulls: Arc<Semaphore>,
     early_pulls: Arc<Semaphore>,
 }

@@ -15,13 +15,15 @@ const STALLED_AFTER_MS: u64 = 90_000;
 #[derive(Clone, Debug)]
 pub struct ImportStatus {
     pub bucket: BucketName,
+    /// `REMOTE/BUCKET`.
+    pub source: String,
     pub progress: ImportProgress,
 }
 
 /// Returns the imports in the cached configuration, sorted by bucket. If the progress of one cannot
 /// be read, that is its error.
 pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
-    let config = metadata.config();
+    let config = &metadata.config();
     let bucket_ids = config.buckets_with_document(IMPORT_DOCUMENT);
     let buckets: Vec<_> = bucket_ids
         .keys()
@@ -35,10 +37,21 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
                 IndexQuery::ImportProgress { bucket: bucket.id },
             )
             .await;
+        let settings = config.bucket_settings(bucket.id);
+        let document = settings.documents.get(IMPORT_DOCUMENT);
+        let link: Value = document
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default();
+        let source = ["remote", "bucket"]
+            .map(|field| link[field].as_str().unwrap_or_default())
+            .join("/");
+        let started_ms = link["pass"].as_u64().unwrap_or_default();
         let progress = match response.map(|response| response.response) {
-            Ok(IndexResponse::ImportProgress(Some(progress))) => *progress,
+            Ok(IndexResponse::ImportProgress(Some(progress))) if progress.pass == started_ms => {
+                *progress
+            }
             Ok(_) => ImportProgress {
-                updated_ms: now_ms(),
+                updated_ms: started_ms,
                 ..ImportProgress::default()
             },
             Err(error) => ImportProgress {
@@ -48,6 +61,7 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
         };
         ImportStatus {
             bucket: bucket.name,
+            source,
             progress,
         }
     });
@@ -88,8 +102,12 @@ impl ImportStatus {
         let (bucket, failed_keys) = (&self.bucket, self.progress.failed_keys);
         match self.interruption() {
             Some(reason) => Some(format!("the import into {bucket} is interrupted: {reason}")),
-            None => (failed_keys > 0).then(|| format!("the import into {bucket} failed for {failed_keys} keys; see `tenfour import status`")),
+            None => (failed_keys > 0).then(|| format!("the import into {bucket} failed for {failed_keys} of the keys; see `tenfour import status`")),
         }
+    }
+
+    fn done_bytes(&self) -> u64 {
+        self.progress.done_bytes.max(self.progress.copied.bytes)
     }
 
     /// Estimates from the bytes that are left or, while none are received, from the versions.
@@ -103,7 +121,7 @@ impl ImportStatus {
         } = &self.progress;
         let by_bytes = counted
             .bytes
-            .saturating_sub(copied.bytes)
+            .saturating_sub(self.done_bytes())
             .checked_div(*bytes_per_second);
         let by_versions = counted
             .versions
@@ -120,7 +138,7 @@ impl ImportStatus {
             counted, copied, ..
         } = &self.progress;
         let percent =
-            (u128::from(copied.bytes) * 100 / u128::from(counted.bytes.max(1))).min(99) as u64;
+            (u128::from(self.done_bytes()) * 100 / u128::from(counted.bytes.max(1))).min(99) as u64;
         counted
             .is_done
             .then_some(if copied.is_done { 100 } else { percent })
@@ -128,7 +146,6 @@ impl ImportStatus {
 
     pub fn to_text(&self) -> String {
         let ImportProgress {
-            source,
             counted,
             copied,
             bytes_per_second,
@@ -136,13 +153,14 @@ impl ImportStatus {
         } = &self.progress;
         let at_least = if counted.is_done { "" } else { "at least " };
         let mut text = format!(
-            "import {source} into {}: {}, {} of {at_least}{} versions, {} of {at_least}{}",
+            "import {} into {}: {}, {} of {at_least}{} versions, {} of {at_least}{}",
+            self.source,
             self.bucket,
             self.state(),
             copied.versions,
             counted.versions.max(copied.versions),
-            ByteSize(copied.bytes),
-            ByteSize(counted.bytes.max(copied.bytes)),
+            ByteSize(self.done_bytes()),
+            ByteSize(counted.bytes.max(self.done_bytes())),
         );
         if self.state() == "copying" {
             text.extend(self.percent().map(|percent| format!(" ({percent} %)")));
@@ -158,8 +176,8 @@ impl ImportStatus {
     pub fn as_json(&self) -> Value {
         let progress = &self.progress;
         json!({
-            "bucket": self.bucket.as_str(), "source": progress.source, "state": self.state(), "error": self.interruption(),
-            "versions_done": progress.copied.versions, "bytes_done": progress.copied.bytes,
+            "bucket": self.bucket.as_str(), "source": self.source, "state": self.state(), "error": self.interruption(),
+            "versions_done": progress.copied.versions, "bytes_done": self.done_bytes(),
             "versions_total": progress.counted.versions, "bytes_total": progress.counted.bytes, "is_counted": progress.counted.is_done,
             "percent": self.percent(), "bytes_per_second": progress.bytes_per_second, "seconds_left": self.seconds_left(),
             "unverified_versions": progress.unverified_versions, "failed_keys": progress.failed_keys,
@@ -189,6 +207,7 @@ mod tests {
         };
         let status = |progress| ImportStatus {
             bucket: BucketName::new("photos").unwrap(),
+            source: "old/photos".to_owned(),
             progress,
         };
         let running = status(progress.clone());

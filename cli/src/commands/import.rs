@@ -177,7 +177,7 @@ fn print_status(session: &Session, import: &ImportStatus) {
     if progress.unverified_versions > 0 {
         outln!(
             session,
-            "  {} versions had no checksum or MD5 at the source; `tenfour import verify --read-data` compares their bytes",
+            "  unverified versions, without a checksum or MD5 at the source: {}; `tenfour import verify --read-data` compares their bytes",
             progress.unverified_versions
         );
     }

@@ -10,8 +10,9 @@ use tenfour_types::{BucketId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// Interval at which imports and their assignment are checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the cached configuration is checked for new imports.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ASSIGNMENT_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after an outage of the source or of this cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -29,56 +30,61 @@ impl Gateway {
     pub fn start_imports(&self) -> ImportTask {
         let gateway = self.clone();
         ImportTask(tokio::spawn(async move {
-            let mut jobs = BTreeMap::new();
+            let mut tasks = BTreeMap::new();
             loop {
-                gateway.update_import_jobs(&mut jobs).await;
+                gateway.update_import_tasks(&mut tasks);
                 sleep(POLL_INTERVAL).await;
             }
         }))
     }
 
-    async fn update_import_jobs(
+    /// Keeps one task for each import, and replaces it when the import's settings change.
+    fn update_import_tasks(
         &self,
-        jobs: &mut BTreeMap<BucketId, (Arc<ImportSettings>, ImportTask)>,
+        tasks: &mut BTreeMap<BucketId, (Arc<ImportSettings>, ImportTask)>,
     ) {
-        let buckets: Vec<BucketId> = self
+        let buckets = self
             .metadata()
             .config()
-            .buckets_with_document(IMPORT_DOCUMENT)
-            .keys()
-            .copied()
-            .collect();
-        jobs.retain(|bucket, _| buckets.contains(bucket));
-        for import in buckets.into_iter().filter_map(|bucket| self.import(bucket)) {
-            // An import goes with one of the groups, which spreads several over the gateways.
-            let (bucket, groups) = (import.bucket.id, self.metadata().index_groups());
-            let Some(&group) = groups.get(bucket.0 as usize % groups.len().max(1)) else {
-                continue;
-            };
-            match self.is_assigned(group).await {
-                Ok(true)
-                    if jobs
-                        .get(&bucket)
-                        .is_none_or(|(settings, _)| *settings != import.settings) =>
-                {
-                    jobs.insert(
-                        bucket,
-                        (
-                            import.settings.clone(),
-                            ImportTask(tokio::spawn(run(import))),
-                        ),
-                    );
-                }
-                Ok(false) => drop(jobs.remove(&bucket)),
-                _ => {}
+            .buckets_with_document(IMPORT_DOCUMENT);
+        tasks.retain(|bucket, _| buckets.contains_key(bucket));
+        for import in buckets.keys().filter_map(|bucket| self.import(*bucket)) {
+            let (bucket, settings) = (import.bucket.id, import.settings.clone());
+            if tasks
+                .get(&bucket)
+                .is_none_or(|(old_settings, _)| *old_settings != settings)
+            {
+                let task = tokio::spawn(self.clone().run_import(import));
+                tasks.insert(bucket, (settings, ImportTask(task)));
             }
         }
     }
-}
 
-async fn run(import: Import) {
-    while let Err(error) = import.run_job().await {
-        tracing::warn!(bucket = %import.bucket.name, %error, "the import is interrupted; will retry");
-        sleep(RETRY_DELAY.scaled()).await;
+    /// Runs the job whenever it is assigned to this gateway, until this gateway has seen it done.
+    async fn run_import(self, import: Import) {
+        loop {
+            self.wait_for_assignment(import.bucket.id, true).await;
+            tokio::select! {
+                result = import.run_job() => {
+                    let Err(error) = result else { return };
+                    tracing::warn!(bucket = %import.bucket.name, %error, "the import is interrupted; will retry");
+                    sleep(RETRY_DELAY.scaled()).await;
+                }
+                () = self.wait_for_assignment(import.bucket.id, false) => {}
+            }
+        }
+    }
+
+    /// An import goes with one of the metadata groups, which spreads several over the gateways.
+    async fn wait_for_assignment(&self, bucket: BucketId, is_assigned: bool) {
+        loop {
+            let groups = self.metadata().index_groups();
+            if let Some(&group) = groups.get(bucket.0 as usize % groups.len().max(1))
+                && self.is_assigned(group).await == Ok(is_assigned)
+            {
+                return;
+            }
+            sleep(ASSIGNMENT_INTERVAL.scaled()).await;
+        }
     }
 }

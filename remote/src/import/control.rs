@@ -83,8 +83,7 @@ impl Import {
         // An earlier import may have been interrupted while it ended.
         self.clear().await?;
         self.set_document(Some(serde_json::json!(*self.settings).to_string()))
-            .await?;
-        record_progress(&self.metadata, self.bucket.id, self.progress().await?).await
+            .await
     }
 
     /// Cuts the link to the source, and removes the import's tombstones and uploads.
@@ -104,7 +103,7 @@ impl Import {
             .filter(|progress| progress.pass == pass)
             .unwrap_or_else(|| ImportProgress {
                 pass,
-                source: self.settings.source(),
+
                 ..ImportProgress::default()
             }))
     }

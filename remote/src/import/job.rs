@@ -112,6 +112,7 @@ impl Import {
         progress: &Mutex<ImportProgress>,
         pace: &Pace,
     ) -> ImportError {
+        let resumed_bytes = progress.lock().copied.bytes;
         let totals = || [progress.lock().copied.versions, pace.received_bytes()];
         let (mut last_totals, mut last_time, mut rates) =
             (totals(), Instant::now(), None::<[f64; 2]>);
@@ -125,6 +126,7 @@ impl Import {
                 })
             });
             let mut checkpoint = progress.lock().clone();
+            checkpoint.done_bytes = resumed_bytes.saturating_add(pace.received_bytes());
             [checkpoint.versions_per_second, checkpoint.bytes_per_second] =
                 new_rates.map(|rate| rate.round() as u64);
             // An outage is over only once something has been copied again.

@@ -31,6 +31,10 @@ impl Pace {
         }
     }
 
+    pub(super) fn is_limited(&self) -> bool {
+        self.bytes_per_second.is_some()
+    }
+
     /// Waits until a transfer of this size may start.
     pub(super) async fn admit(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
         self.memory

@@ -3,24 +3,24 @@
 use super::copy::{CopyOutcome, SourceObject};
 use super::history::{History, SourceVersion};
 use super::pace::Pace;
-use super::{Import, ImportError, Imports};
+use super::{CopyId, Import, ImportError, Imports};
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::ImportedKey;
-use tenfour_types::{BucketId, ObjectKey, VersionId};
+use tenfour_types::{ObjectKey, VersionId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 /// The right to copy a version. Dropping it wakes the pulls that wait for the same version.
 struct Claim<'a> {
     imports: &'a Imports,
-    version: (BucketId, ObjectKey, VersionId),
+    copy: CopyId,
     _sender: watch::Sender<()>,
 }
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.imports.copies.lock().remove(&self.version);
+        self.imports.copies.lock().remove(&self.copy);
     }
 }
 
@@ -76,11 +76,8 @@ impl Import {
     /// Starts a pull in the background, unless too many are running; the job then does it later.
     pub(super) fn pull_early(&self, history: History, state: ImportedKey) {
         let is_running = history.versions.iter().any(|version| {
-            self.shared.copies.lock().contains_key(&(
-                self.bucket.id,
-                history.key.clone(),
-                version.id,
-            ))
+            let copy = self.copy_id(&history.key, version.id, false);
+            self.shared.copies.lock().contains_key(&copy)
         });
         let (false, Ok(permit)) = (
             is_running,
@@ -109,7 +106,7 @@ impl Import {
         pace: &Pace,
     ) -> Result<CopyOutcome, ImportError> {
         let _claim = loop {
-            match self.claim(key, version.id) {
+            match self.claim(self.copy_id(key, version.id, pace.is_limited())) {
                 Ok(claim) => break claim,
                 Err(mut other_copy) => drop(other_copy.changed().await),
             }
@@ -128,16 +125,24 @@ impl Import {
         .await
     }
 
-    fn claim(&self, key: &ObjectKey, id: VersionId) -> Result<Claim<'_>, watch::Receiver<()>> {
-        let version = (self.bucket.id, key.clone(), id);
-        match self.shared.copies.lock().entry(version.clone()) {
+    fn copy_id(&self, key: &ObjectKey, version: VersionId, is_rate_limited: bool) -> CopyId {
+        CopyId {
+            bucket: self.bucket.id,
+            key: key.clone(),
+            version,
+            is_rate_limited,
+        }
+    }
+
+    fn claim(&self, copy: CopyId) -> Result<Claim<'_>, watch::Receiver<()>> {
+        match self.shared.copies.lock().entry(copy.clone()) {
             Entry::Occupied(entry) => Err(entry.get().clone()),
             Entry::Vacant(entry) => {
                 let (sender, receiver) = watch::channel(());
                 entry.insert(receiver);
                 Ok(Claim {
                     imports: &self.shared,
-                    version,
+                    copy,
                     _sender: sender,
                 })
             }

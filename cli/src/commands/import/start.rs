@@ -8,12 +8,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tenfour_admin::AdminConfig;
 use tenfour_gateway::Gateway;
-use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::{Bucket, Config};
+use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
 use tenfour_ops::requester::root_user;
 use tenfour_ops::{Backend, now_ms};
 use tenfour_rdma::Fabric;
-use tenfour_remote::client::{Endpoint, ListQuery, RemoteClient};
+use tenfour_remote::client::{Endpoint, ListQuery, Method, RemoteClient};
 use tenfour_remote::import::ImportSettings;
 use tenfour_remote::import::settings::{S3Bucket, SettingOutcome, copy_settings};
 use tenfour_remote::remotes::Remote;
@@ -71,9 +72,9 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         name: &source_name,
     };
     let source_text = format!("{}/{source_name}", remote.name);
-    let is_versioned = probe(source)
+    let is_versioned = probe(source, config.buckets.get(name))
         .await
-        .with_context(|| format!("failed to read the source {source_text}"))?;
+        .with_context(|| format!("cannot import from {source_text}"))?;
 
     let existing_bucket = config.buckets.get(name);
     if existing_bucket.is_some() && arguments.owner.is_some() {
@@ -103,7 +104,9 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
             );
         }
         settings = ImportSettings::clone(&import.settings);
-        settings.pass += u64::from(import.progress().await?.copied.is_done);
+        if import.progress().await?.copied.is_done {
+            settings.pass = now_ms().max(settings.pass + 1);
+        }
     } else {
         let existing_settings = existing_bucket
             .map(|bucket| config.bucket_settings(bucket.id))
@@ -194,7 +197,14 @@ fn resolve_source(
 }
 
 /// Checks that the source can be listed. Returns whether it has versions.
-async fn probe(source: S3Bucket<'_>) -> Result<bool> {
+async fn probe(source: S3Bucket<'_>, target: Option<&Bucket>) -> Result<bool> {
+    if let Some(target) = target {
+        let request = source.client.request(Method::GET, source.name, "");
+        let response = request.query("versioning", "").send_unchecked().await?;
+        if response.header(FINGERPRINT_HEADER) == Some(&bucket_fingerprint(target)) {
+            bail!("a bucket cannot be imported from itself");
+        }
+    }
     let with_versions = source.is_versioned().await?;
     source
         .client

@@ -283,7 +283,8 @@ pub enum IndexCommand {
     /// Removes the progress of an ended import, and a batch of its tombstones. Replies `Deleted`,
     /// which says whether there were any. Sent without a lease, but checked for a stale config.
     ClearImport { bucket: BucketId },
-    /// Records an import's progress, unless that of a later pass is recorded. Sent without a lease.
+    /// Records an import's progress, unless the pass is done or a later one is recorded. Sent
+    /// without a lease.
     RecordImport {
         bucket: BucketId,
         progress: Box<ImportProgress>,

@@ -142,7 +142,11 @@ pub(super) fn record_progress(
     bucket: BucketId,
     progress: &ImportProgress,
 ) -> Result<IndexReply, TableError> {
-    if load_progress(table, bucket)?.is_none_or(|recorded| recorded.pass <= progress.pass) {
+    // A gateway that has lost the job may still send a checkpoint after another has finished it.
+    let position = |progress: &ImportProgress| (progress.pass, progress.copied.is_done);
+    if load_progress(table, bucket)?
+        .is_none_or(|recorded| position(&recorded) <= position(progress))
+    {
         rows::put(table, Space::State, progress_key(bucket), progress)?;
     }
     Ok(Ok(IndexDone::Done))

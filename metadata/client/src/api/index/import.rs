@@ -32,14 +32,14 @@ pub struct ImportState {
 pub struct ImportProgress {
     /// Identifies the pass over the source; later passes have higher numbers.
     pub pass: u64,
-    /// `REMOTE/BUCKET`.
-    pub source: String,
     /// Milliseconds since the Unix epoch.
     pub updated_ms: u64,
     /// The scan that counts the source's versions, for the estimate of the remaining time.
     pub counted: ImportScan,
     /// The scan that copies them. It includes versions that were already here, or that failed.
     pub copied: ImportScan,
+    /// A second lower bound of the bytes that are done, which advances within large objects too.
+    pub done_bytes: u64,
     /// Recent rates.
     pub versions_per_second: u64,
     pub bytes_per_second: u64,
