@@ -36,6 +36,15 @@ def a_range_fills_only_its_part_of_an_array(clients):
 
 
 @check
+def an_open_object_fills_an_array(clients):
+    for client in clients.values():
+        array = np.zeros(1_000_000)
+        with client.open(BUCKET, "weights") as handle:
+            assert handle.read_into(8 * 13, array) == array.nbytes
+        assert np.array_equal(array, WEIGHTS[13:1_000_013])
+
+
+@check
 def stored_arrays_come_back(clients):
     for client in clients.values():
         client.put_object_numpy(BUCKET, "array", WEIGHTS.reshape(1500, 1000))

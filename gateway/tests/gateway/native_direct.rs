@@ -1,12 +1,12 @@
 //! Tests direct reads with the SDK, against an in-process gateway, nodes and metadata replica.
 
 use crate::native_cluster::buffer_with;
-use crate::support::harness::{Cluster, pattern};
+use crate::support::harness::{Cluster, pattern, put};
 use crate::support::rdma_front::{self, RdmaTestServer, eventually, scaled};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_client::native::{
-    Buffer, Client, GetOptions, Headers, PutOptions, Range, WireEncryption,
+    Buffer, Client, GetOptions, Headers, OpenOptions, PutOptions, Range, WireEncryption,
 };
 use tenfour_encryption::DataKey;
 use tenfour_gateway::{Gateway, GatewayConfig};
@@ -176,6 +176,28 @@ async fn nodes_deliver_exactly_the_requested_bytes() {
         for provider in [Provider::Shm, Provider::Tcp] {
             assert_nodes_deliver_all_ranges(&fixture, provider).await;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_deliver_the_version_of_an_open_object() {
+    let fixture = Fixture::start(3, |_| {}).await;
+    let direct_bytes = || count(&fixture.gateway.counters().direct_bytes);
+    let mut handles = Vec::new();
+    for provider in [Provider::Shm, Provider::Tcp] {
+        let (client, options) = (fixture.client(provider).await, OpenOptions::default());
+        let handle = client.open("bucket", "object", &options).await.unwrap();
+        handles.push((client, handle));
+    }
+    let replacement = pattern(2, OBJECT_BYTES);
+    put(&fixture.gateway, "object", replacement).await.unwrap();
+
+    for (client, handle) in handles {
+        let (bytes_before, buffer) = (direct_bytes(), client.buffer(12 * MIB).await.unwrap());
+        let (buffer, result) = handle.read_into(777, buffer).await;
+        assert_eq!(result.unwrap(), 12 * MIB);
+        assert!(buffer.unwrap()[..] == fixture.content[777..][..12 * MIB]);
+        assert_eq!(direct_bytes() - bytes_before, 12 * MIB);
     }
 }
 
