@@ -49,11 +49,10 @@ impl ObjectReader {
     pub(super) async fn try_start_direct(&mut self, route: ClientRoute) -> bool {
         let shared = self.gateway.shared.clone();
         let is_eligible = shared.direct_reads.is_enabled()
-            && self.end - self.position >= shared.direct_reads.min_bytes.max(1)
+            && self.end - self.delivered_offset >= shared.direct_reads.min_bytes.max(1)
             && matches!(self.key_state, KeyState::Unencrypted)
-            && self.position == self.delivered_offset
             && shared.metadata.level() >= DIRECT_READS_LEVEL;
-        if !is_eligible {
+        if !is_eligible || self.is_served_from_cache().await {
             return false;
         }
         let direct_read = DirectRead {
@@ -72,6 +71,28 @@ impl ObjectReader {
             .start_renewal(&self.gateway, &self.object, true);
         self.direct_read = Some(direct_read);
         true
+    }
+
+    /// Returns whether the cache holds the first and the last page that the read needs from its
+    /// first stripe. A cached first page alone, such as a file's header, says little about the
+    /// rest, and is dropped from the buffer.
+    async fn is_served_from_cache(&mut self) -> bool {
+        if self.position == self.delivered_offset {
+            return false;
+        }
+        let buffered_end = std::mem::replace(&mut self.position, self.delivered_offset);
+        let is_cached = self.current_segment().await.is_ok_and(|segment| {
+            let step = self.next_step(&segment, STRIPE_DATA_BYTES_MAX);
+            let last_byte = step.stored_range.end - 1..step.stored_range.end;
+            let (cache, pages) = (&self.gateway.shared.cache, self.pages(&segment));
+            cache.first_cached_page(pages, last_byte).is_some()
+        });
+        if is_cached {
+            self.position = buffered_end;
+        } else {
+            self.buffer = ReadBuffer::default();
+        }
+        is_cached
     }
 
     pub(super) async fn next_planned_stripe(

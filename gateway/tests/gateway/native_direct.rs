@@ -215,6 +215,25 @@ async fn short_ranges_and_encrypted_connections_pass_through_the_gateway() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cached() {
+    let fixture = Fixture::start(3, |config| config.cache_bytes = 256 * MIB).await;
+    let client = fixture.client(Provider::Shm).await;
+    let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
+    config.encryption = WireEncryption::Always;
+    let caching_client = Client::connect(config).await.unwrap();
+    for (cached_bytes, is_direct) in [(MIB, true), (OBJECT_BYTES, false)] {
+        // The cache admits a range on its second read.
+        for _ in 0..2 {
+            fixture
+                .read(&caching_client, "object", 0, cached_bytes)
+                .await;
+        }
+        assert!(!fixture.read(&client, "object", 0, MIB).await.1);
+        assert_eq!(fixture.is_direct(&client, "object").await, is_direct);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_objects_pass_through_the_gateway() {
     let configure = |config: &mut GatewayConfig| {
         config.keys.master_keys = MasterKeys::single(&DataKey::random());
