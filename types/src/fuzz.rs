@@ -459,7 +459,10 @@ mod tests {
             ),
             ("entries", ToClient::Entries { id: 7, entries }.to_bytes()),
             ("reply", reply.to_bytes()),
-            ("closing", ToClient::Closing(slow_down_rejection()).to_bytes()),
+            (
+                "closing",
+                ToClient::Closing(slow_down_rejection()).to_bytes(),
+            ),
         ];
         replay("types_native", native, &seeds);
     }

@@ -85,7 +85,7 @@ impl Client {
             match tasks.join_next().await {
                 Some(Ok((index, result))) => results[index] = result,
                 Some(Err(error)) => {
-                    tracing::error!(%error, "failed to open an object: its task panicked or was cancelled")
+                    tracing::error!(%error, "failed to open an object: its task panicked or was cancelled");
                 }
                 None => return results,
             }
