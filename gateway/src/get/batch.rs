@@ -169,7 +169,7 @@ impl Gateway {
             let Some(chunks) = chunks else { continue };
             let stored_range = step.stored_range.clone();
             shared.cache.offer_pages(pages, stored_range, &chunks);
-            reader.pass(&step);
+            reader.advance_past(&step);
             reader.buffer.add(&step, chunks);
             reader.ready_at = now;
             reader.park_buffer();

@@ -84,7 +84,7 @@ impl ObjectReader {
         let is_cached = self.current_segment().await.is_ok_and(|segment| {
             let step = self.next_step(&segment, STRIPE_DATA_BYTES_MAX);
             let last_byte = step.stored_range.end - 1..step.stored_range.end;
-            let (cache, pages) = (&self.gateway.shared.cache, self.pages(&segment));
+            let (cache, pages) = (&self.gateway.shared.cache, self.cache_pages_for(&segment));
             cache.first_cached_page(pages, last_byte).is_some()
         });
         if is_cached {

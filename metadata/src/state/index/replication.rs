@@ -13,7 +13,7 @@ use super::{IndexTxn, check_bucket_and_key, list_versions, malformed, reject};
 use crate::state::keys;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::replication::{
-    QueueChange, ReplicationStatus, Scan, TaskChange, TaskState,
+    QueueChange, ReplicationStatus, Scan, Task, TaskChange, TaskState,
 };
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexRejection, IndexReply, VersionListEntry, VersionsRequest,

@@ -325,7 +325,7 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
         .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
         .unwrap();
     parent.count_usage(u32::MAX);
-    let (parent_keys, child_keys) = (find_key_names(5, false), key_names(7, true));
+    let (parent_keys, child_keys) = (find_key_names(5, false), find_key_names(7, true));
     for name in parent_keys.iter().chain(&child_keys) {
         put(&mut parent, name, Some(Pending));
     }
@@ -340,7 +340,7 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
     let mut child = split(&mut parent, |_| {});
     for (replica, task_count) in [(&mut parent, 5), (&mut child, 8)] {
         assert_eq!(pending_tasks(replica).len(), task_count);
-        trim(replica);
+        trim_until_done(replica);
         assert_eq!(pending_tasks(replica).len(), task_count);
         assert_eq!(pending_and_failed_counts(replica), (task_count as u64, 0));
     }
