@@ -426,7 +426,7 @@ impl<'a> Demo<'a> {
         let gateways = self.cluster.layout.gateway_rdma_endpoints()?;
         let gateway = gateways.first().context("the gateway has no socket")?;
         let detail = native_reads::run(&gateway.socket, &self.object_list, objects).await?;
-        self.record(
+        self.record_check(
             "a batch and one-sided reads with 4 nodes dead",
             true,
             detail,

@@ -129,7 +129,7 @@ impl Validate for NodeFile {
                 "listen: {address} is a wildcard address; specify the address that gateways should connect to"
             );
         }
-        for address in fabric_addresses("client_listen", &self.client_listen)? {
+        for address in parse_fabric_addresses("client_listen", &self.client_listen)? {
             ensure!(
                 !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),
                 "client_listen: {address} is a wildcard address; specify the address that clients should connect to"
@@ -187,7 +187,7 @@ impl Validate for NodeFile {
         let addresses = parse_fabric_addresses("listen", &self.listen).unwrap_or_default();
         addresses
             .into_iter()
-            .chain(fabric_addresses("client_listen", &self.client_listen).unwrap_or_default())
+            .chain(parse_fabric_addresses("client_listen", &self.client_listen).unwrap_or_default())
             .chain(self.ready_listen.clone())
             .collect()
     }

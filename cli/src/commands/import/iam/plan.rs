@@ -206,7 +206,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Records an item with the changes that `add` makes. If `add` fails, the item is skipped.
-    fn item<T>(
+    fn record_item<T>(
         &mut self,
         kind: Kind,
         name: &str,
@@ -564,12 +564,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn create<D: Document>(&mut self, document: &D) -> Result<()> {
+    fn create_document<D: Document>(&mut self, document: &D) -> Result<()> {
         self.check_absent(document)?;
         self.put_document(document)
     }
 
-    fn put<D: Document>(&mut self, document: &D) -> Result<()> {
+    fn put_document<D: Document>(&mut self, document: &D) -> Result<()> {
         let (key, text) = (
             document_key::<D>(document.name()),
             serde_json::to_string(document)?,
@@ -598,7 +598,7 @@ impl<'a> Planner<'a> {
     /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `name` is
     /// invalid in IAM, ends like a generated policy's name, or is already reserved. Names can
     /// collide because IAM ignores case and MinIO does not.
-    fn iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
+    fn reserve_iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
         let lowercase_name = name.to_ascii_lowercase();
         let is_reserved = lowercase_name
             .rsplit_once('+')

@@ -262,12 +262,12 @@ mod direct {
                 .send(address)
                 .await;
             assert_served_over_rdma(&response, "200", content.len());
-            assert!(client.memory() == [&content[..], &[0; 5]].concat());
+            assert!(client.read_memory() == [&content[..], &[0; 5]].concat());
         };
         let clear_memory = || {
             let file = std::fs::File::options()
                 .write(true)
-                .open(client.memory.path());
+                .open(client.memory_file.path());
             file.unwrap().write_all(&vec![0; content.len()]).unwrap();
         };
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as usize;
@@ -284,7 +284,7 @@ mod direct {
         clear_memory();
         assert!(count(&gateway.counters().direct_failures) > 0);
         tokio::time::sleep(READ_DELAY).await;
-        assert!(client.memory().iter().all(|byte| *byte == 0));
+        assert!(client.read_memory().iter().all(|byte| *byte == 0));
         client.stop();
     }
 }

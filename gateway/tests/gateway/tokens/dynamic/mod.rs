@@ -80,7 +80,7 @@ fn dc_transfers_work_on_ethernet() {
 
 #[test]
 fn nodes_write_to_dc_targets() {
-    run_with_mock_card("ethernet", "direct");
+    run_with_mock_nic("ethernet", "direct");
 }
 
 #[test]
