@@ -22,9 +22,9 @@ use tenfour_types::direct::{Admission, ClientAccess, DC_WRITE_TIMEOUT, Ticket};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 use tenfour_types::{NodeId, Wire};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// Maximum number of client connections per listener.
 const CONNECTIONS_MAX: usize = 2048;
@@ -38,6 +38,8 @@ const PRIVATE_POOL_BYTES: usize = CHUNKS_PER_CLIENT_MAX * SHARD_BYTES_MAX;
 const IDLE_INTERVAL: Duration = Duration::from_mins(2);
 /// Interval between checks of whether a disconnected client has released its private pool.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a delivery waits for its connection to be registered.
+const REGISTRATION_WAIT: Duration = Duration::from_millis(250);
 
 /// An admitted client.
 pub(super) struct Client {
@@ -60,6 +62,8 @@ pub(super) struct Clients {
     private_pool_permits: Semaphore,
     /// The connections of each session, oldest first.
     sessions: Mutex<HashMap<u64, Vec<Arc<Client>>>>,
+    /// Signalled when a connection is added to `sessions`.
+    registered: Notify,
 }
 
 impl Clients {
@@ -106,6 +110,7 @@ impl Clients {
             private_pool_config: domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
             private_pool_permits: Semaphore::new(private_pools_bytes / PRIVATE_POOL_BYTES),
             sessions: Mutex::default(),
+            registered: Notify::new(),
         };
         Ok((clients, listeners))
     }
@@ -116,7 +121,22 @@ impl Clients {
     }
 
     /// Looks up a client's connection for a delivery, and marks the connection as recently used.
-    pub(super) fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
+    /// Waits briefly for an unknown connection: the client learns the id during the handshake, so
+    /// the first delivery can arrive before this node has registered the connection.
+    pub(super) async fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
+        let registration = async {
+            loop {
+                let notified = self.registered.notified();
+                if let Some(client) = self.find_registered(session, connection_id) {
+                    return client;
+                }
+                notified.await;
+            }
+        };
+        timeout(REGISTRATION_WAIT, registration).await.ok()
+    }
+
+    fn find_registered(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
         let sessions = self.sessions.lock();
         let mut clients = sessions.get(&session)?.iter();
         let client = clients.find(|client| client.id == connection_id)?;
@@ -202,6 +222,7 @@ impl Clients {
             clients.push(client.clone());
             (clients.len() > CONNECTIONS_PER_SESSION_MAX).then(|| clients.remove(0))
         };
+        self.registered.notify_waiters();
         if let Some(replaced_client) = replaced_client {
             replaced_client.connection.close().await;
         }

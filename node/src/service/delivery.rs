@@ -108,12 +108,10 @@ impl Deliveries {
         destination: Remote,
     ) -> DeliveryResult {
         let clients = self.node_state.clients.get();
-        let (client, pool) = clients
-            .and_then(|clients| {
-                clients
-                    .find(session, connection_id)
-                    .zip(clients.shared_pool())
-            })
+        let clients = clients.ok_or(DeliveryError::NotConnected)?;
+        let client = clients.find(session, connection_id).await;
+        let (client, pool) = client
+            .zip(clients.shared_pool())
             .ok_or(DeliveryError::NotConnected)?;
         let _permit = acquire_with_timeout(client.chunk_permits.acquire()).await?;
         let connection = &client.connection;
