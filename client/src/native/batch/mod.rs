@@ -23,7 +23,7 @@ pub use tenfour_types::native::batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL};
 /// Maximum number of requests in flight when a batch's items are sent individually.
 const SINGLE_REQUESTS_MAX: usize = 16;
 
-/// An object, or a range of one, for [`Client::get_many`](super::Client::get_many).
+/// An object, or a range of one, for [`Client::get_many`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GetItem {
@@ -70,7 +70,7 @@ impl GotItem {
     }
 }
 
-/// Result of [`Client::get_many`](super::Client::get_many).
+/// Result of [`Client::get_many`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct GotMany {
@@ -83,7 +83,7 @@ pub struct GotMany {
     pub served: Served,
 }
 
-/// An object for [`Client::put_many`](super::Client::put_many).
+/// An object for [`Client::put_many`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PutItem {
