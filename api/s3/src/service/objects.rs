@@ -337,7 +337,7 @@ impl Operations {
             {
                 return Err(OpError::Access(AccessError::Denied));
             }
-            // Of the attributes, only the tags can come from the source. Object Lock settings and
+            // A copy inherits only the tags of its source. Object Lock settings and
             // the storage class are never copied.
             let tags = if replaces_tags {
                 new_attributes.tags.clone()
