@@ -82,7 +82,7 @@ impl DomainConfig {
     }
 }
 
-/// A domain's timeouts and packet marking. All durations except `busy_poll` are multiplied by the
+/// A domain's timeouts and packet marking. All durations except `spin` are multiplied by the
 /// process's [`tenfour_types::TimeScale`] when the domain is opened.
 #[derive(Clone, Debug)]
 pub struct Tunables {
@@ -91,7 +91,7 @@ pub struct Tunables {
     /// interval at which an idle connection probes the peer's device. Default 10 s.
     pub operation_timeout: Duration,
     /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
-    pub receiver_not_ready_delay: Duration,
+    pub receiver_not_ready_timer: Duration,
     /// Number of retries on a full receive queue before failing with `ReceiverNotReady`. Default
     /// 20.
     pub receiver_not_ready_retries: u32,
@@ -99,7 +99,7 @@ pub struct Tunables {
     /// uses a whole core. It pays off if both processes are busy and each has its own core. If they
     /// share a core, it delays every step by this duration. Defaults to the process-wide setting,
     /// initially zero.
-    pub busy_poll: Duration,
+    pub spin: Duration,
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
     /// process-wide setting, initially [`TRAFFIC_CLASS`].
     pub traffic_class: u8,
@@ -125,7 +125,7 @@ pub fn set_process_qos(traffic_class: u8, service_level: u8) {
     PROCESS_SERVICE_LEVEL.store(service_level, Ordering::Relaxed);
 }
 
-/// Sets the `busy_poll` time that [`Tunables::default`] returns in this process.
+/// Sets the `spin` time that [`Tunables::default`] returns in this process.
 pub fn set_process_busy_poll(microseconds: u16) {
     PROCESS_BUSY_POLL_US.store(microseconds, Ordering::Relaxed);
 }
@@ -134,7 +134,7 @@ impl Tunables {
     pub(crate) fn scaled(self) -> Self {
         Self {
             operation_timeout: self.operation_timeout.scaled(),
-            receiver_not_ready_delay: self.receiver_not_ready_delay.scaled(),
+            receiver_not_ready_timer: self.receiver_not_ready_timer.scaled(),
             ..self
         }
     }
@@ -144,9 +144,9 @@ impl Default for Tunables {
     fn default() -> Self {
         Self {
             operation_timeout: Duration::from_secs(10),
-            receiver_not_ready_delay: Duration::from_millis(100),
+            receiver_not_ready_timer: Duration::from_millis(100),
             receiver_not_ready_retries: 20,
-            busy_poll: Duration::from_micros(PROCESS_BUSY_POLL_US.load(Ordering::Relaxed).into()),
+            spin: Duration::from_micros(PROCESS_BUSY_POLL_US.load(Ordering::Relaxed).into()),
             traffic_class: PROCESS_TRAFFIC_CLASS.load(Ordering::Relaxed),
             service_level: PROCESS_SERVICE_LEVEL.load(Ordering::Relaxed),
         }

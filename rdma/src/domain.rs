@@ -177,7 +177,7 @@ fn open_devices(
     if !config.providers.contains(&Provider::Verbs) {
         return Ok(None);
     }
-    let devices = verbs::Devices::open(pool, config.tunables.busy_poll);
+    let devices = verbs::Devices::open(pool, config.tunables.spin);
     devices.map(Some).map_err(|source| OpenError::Device {
         bytes: config.pool_bytes,
         source,

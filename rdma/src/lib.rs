@@ -26,6 +26,7 @@ mod completion;
 mod config;
 mod connect;
 mod connection;
+mod deprecated;
 #[path = "../../types/src/native/document.rs"]
 mod document;
 mod domain;
@@ -58,6 +59,8 @@ pub use config::{
     TRAFFIC_CLASS, Tunables, WHILE_CONNECTED, set_process_busy_poll, set_process_qos,
 };
 pub use connection::Connection;
+#[allow(deprecated, reason = "re-exports the deprecated names")]
+pub use deprecated::{Arrival, Exposed, PairAddress};
 pub use domain::Domain;
 pub use endpoint::advertised::{AdvertisedEndpoint, HostId};
 pub use endpoint::resolve::{

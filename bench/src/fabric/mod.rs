@@ -220,7 +220,7 @@ fn open_domain(
     encryption: WireEncryption,
 ) -> Result<Domain> {
     let mut config = DomainConfig::new(provider, "bench", key, POOL_BYTES);
-    (config.tunables.busy_poll, config.encryption) = (spin_duration, encryption);
+    (config.tunables.spin, config.encryption) = (spin_duration, encryption);
     Ok(Domain::open(config)?)
 }
 

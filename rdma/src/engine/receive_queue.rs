@@ -78,7 +78,7 @@ impl ReceiveQueue {
             }
             // Each timeout uses up one retry.
             let _ = timeout(
-                tunables.receiver_not_ready_delay,
+                tunables.receiver_not_ready_timer,
                 self.space_available.notified(),
             )
             .await;
@@ -128,7 +128,7 @@ mod tests {
     #[tokio::test]
     async fn full_queue_reports_receiver_not_ready() {
         let tunables = Tunables {
-            receiver_not_ready_delay: Duration::from_millis(1),
+            receiver_not_ready_timer: Duration::from_millis(1),
             receiver_not_ready_retries: 3,
             ..Tunables::default()
         };

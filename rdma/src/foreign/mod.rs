@@ -131,7 +131,7 @@ pub enum ForeignError {
     NotSupported(String),
     /// The queue pair is already connected, or has failed.
     #[error("the queue pair is already connected or has failed")]
-    InvalidState,
+    State,
     /// The memory belongs to another domain.
     #[error("the memory belongs to another RDMA domain")]
     OtherDomain,

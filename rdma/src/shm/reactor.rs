@@ -320,7 +320,7 @@ impl<'a> Reactor<'a> {
 
     /// Spins for the configured time, and returns whether work arrived.
     async fn spin_for_work(&self) -> bool {
-        let spin_duration = self.link.queue_pair.tunables.busy_poll;
+        let spin_duration = self.link.queue_pair.tunables.spin;
         if spin_duration.is_zero() {
             return false;
         }

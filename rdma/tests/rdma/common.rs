@@ -93,7 +93,7 @@ pub struct Fabric {
 
 pub fn tunables() -> Tunables {
     Tunables {
-        receiver_not_ready_delay: Duration::from_millis(10),
+        receiver_not_ready_timer: Duration::from_millis(10),
         receiver_not_ready_retries: 5,
         ..Tunables::default()
     }

@@ -368,7 +368,7 @@ mod verbs {
             .await;
             assert!(matches!(
                 server_pair.connect(client_pair.local_address()).await,
-                Err(ForeignError::InvalidState)
+                Err(ForeignError::State)
             ));
             let foreign_buffer = client.pool().try_lease(10).unwrap();
             assert!(matches!(

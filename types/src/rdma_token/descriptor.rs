@@ -161,7 +161,7 @@ impl FromStr for RcToken {
         let bytes = parse_field("size", 16, "1 to 16 hexadecimal digits")?;
         let key = parse_field("rkey", 8, "1 to 8 hexadecimal digits")?;
         if fields.next().is_some() {
-            return Err(TokenError::UnknownFormat {
+            return Err(TokenError::Form {
                 characters: text.len() + 3,
                 fields: text.split(':').count() + 1,
             });

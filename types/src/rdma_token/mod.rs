@@ -45,7 +45,7 @@ pub enum TokenError {
          cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or \
          hipObject's 88 digits"
     )]
-    UnknownFormat {
+    Form {
         characters: usize,
         /// Number of colon-separated fields.
         fields: usize,
@@ -82,7 +82,7 @@ impl FromStr for Token {
                 Ok(Self::QueuePair(queue_pair_text.parse()?, buffer_range))
             }
             (_, 7 | 9) => text.parse().map(Self::Dc),
-            _ => Err(TokenError::UnknownFormat {
+            _ => Err(TokenError::Form {
                 characters: text.len(),
                 fields: field_count,
             }),

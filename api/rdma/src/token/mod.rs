@@ -173,9 +173,7 @@ impl From<ForeignError> for TransferError {
                 tracing::warn!(%error, "failed to connect to a client's queue pair");
                 Self::Exhausted("the RDMA device cannot create more queue pairs")
             }
-            ForeignError::InvalidState | ForeignError::OtherDomain => {
-                Self::Failed(error.to_string())
-            }
+            ForeignError::State | ForeignError::OtherDomain => Self::Failed(error.to_string()),
         }
     }
 }

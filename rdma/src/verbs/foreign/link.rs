@@ -136,7 +136,7 @@ impl Link {
         {
             let mut state = self.state.lock();
             if state.error.is_some() || std::mem::replace(&mut state.is_connected, true) {
-                return Err(ForeignError::InvalidState);
+                return Err(ForeignError::State);
             }
         }
         self.transport

@@ -201,7 +201,7 @@ impl ForeignDomain {
             let gid = shared
                 .port
                 .gid_for(target.gid.as_ref())
-                .ok_or(ForeignError::InvalidState)?;
+                .ok_or(ForeignError::State)?;
             let attributes = address_attributes(&target, &shared.port, gid);
             let attributes =
                 attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
@@ -225,7 +225,7 @@ impl ForeignDomain {
                 gid,
             ))
         });
-        task.await.map_err(|_| ForeignError::InvalidState)?
+        task.await.map_err(|_| ForeignError::State)?
     }
 }
 
@@ -385,7 +385,7 @@ impl ForeignPair {
         let link = self.link().clone();
         // May block while the kernel resolves the peer's address.
         let task = tokio::task::spawn_blocking(move || link.connect(&peer));
-        task.await.map_err(|_| ForeignError::InvalidState)?
+        task.await.map_err(|_| ForeignError::State)?
     }
 
     /// Posts a READ of `bytes` bytes from the peer's memory into the start of a buffer.

@@ -94,7 +94,7 @@ impl VerbsLink {
     /// times out.
     fn credit_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
-        let timeout = tunables.receiver_not_ready_delay * (tunables.receiver_not_ready_retries + 1);
+        let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
         self.state
             .lock()
             .credit_wait_started_at
