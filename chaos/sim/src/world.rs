@@ -68,7 +68,7 @@ impl SeedProcess {
             "--clients",
             &arguments.clients.to_string(),
             "--bytes-max",
-            &arguments.bytes_max.to_string(),
+            &arguments.bytes_max.0.to_string(),
         ]);
         command.args(["--timeout-scale", &arguments.timeout_scale.to_string()]);
         if arguments.direct_reads {
@@ -248,7 +248,7 @@ fn format_summary(
         " --gateways {} --clients {}",
         arguments.gateways, arguments.clients
     );
-    let _ = write!(options, " --bytes-max {}", arguments.bytes_max);
+    let _ = write!(options, " --bytes-max {}", arguments.bytes_max.0);
     if arguments.direct_reads {
         options += " --direct-reads";
     }
