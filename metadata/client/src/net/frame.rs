@@ -317,7 +317,13 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
         return Ok(None);
     };
     let frame_len = u32::from_le_bytes(*length_field) as usize;
-    if !(HEADER_BYTES..=max_bytes).contains(&frame_len) {
+    if frame_len < HEADER_BYTES {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "received a metadata message that is shorter than the frame header",
+        ));
+    }
+    if frame_len > max_bytes {
         return Err(frame_too_large_error());
     }
     if buffer.len() < LENGTH_BYTES + frame_len {
@@ -386,6 +392,17 @@ mod tests {
         fn parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = take_frame(&mut BytesMut::from(&bytes[..]), MESSAGE_BYTES_MAX);
         }
+    }
+
+    #[test]
+    fn short_and_oversized_frames_are_rejected_with_different_messages() {
+        let [short, oversized] = [HEADER_BYTES - 1, MESSAGE_BYTES_MAX + 1].map(|frame_len| {
+            let length_field = (frame_len as u32).to_le_bytes();
+            take_frame(&mut BytesMut::from(&length_field[..]), MESSAGE_BYTES_MAX).unwrap_err()
+        });
+        assert_eq!(short.kind(), io::ErrorKind::InvalidData);
+        assert_eq!(oversized.kind(), io::ErrorKind::InvalidData);
+        assert_ne!(short.to_string(), oversized.to_string());
     }
 
     #[test]
