@@ -181,6 +181,19 @@ mod tests {
     }
 
     #[test]
+    fn directories_that_differ_only_in_extension_are_staged_and_moved_separately() {
+        let parent = tempfile::tempdir().unwrap();
+        for name in ["meta.1", "meta.2"] {
+            let dir = parent.path().join(name);
+            create_replica_files(&dir, name);
+            let replica_dir = ReplicaDir::new(&dir);
+            let sibling = |suffix: &str| parent.path().join(format!("{name}.{suffix}"));
+            assert_eq!(replica_dir.staging_dir(), sibling("restoring"));
+            assert_eq!(replica_dir.move_aside(7).unwrap(), sibling("before-7"));
+        }
+    }
+
+    #[test]
     fn replica_is_installed_into_mount_point() {
         for is_mount_point in [false, true] {
             let parent = tempfile::tempdir().unwrap();

@@ -265,3 +265,23 @@ impl Operations {
         }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_bucket_tags_are_a_client_error() {
+        let parse = |tags: &str| {
+            parse_requested_tags(&format!("<Tagging><TagSet>{tags}</TagSet></Tagging>"))
+        };
+        let tagging = parse("<Tag><Key>a</Key><Value>b</Value></Tag>").unwrap();
+        assert_eq!(tagging.tag_set.len(), 1);
+        for tags in [
+            "<Tag><Key>a</Key><Key>b</Key></Tag>",
+            "<Tag><Key>a</Value></Tag>",
+        ] {
+            assert_eq!(parse(tags).unwrap_err().code(), "MalformedXML", "{tags}");
+        }
+    }
+}

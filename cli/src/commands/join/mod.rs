@@ -101,15 +101,24 @@ fn parse_replica_address(text: &str) -> Result<HostPort> {
     }
 }
 
-pub async fn run(arguments: JoinArguments) -> Result<()> {
-    let has_systemd = Path::new(SYSTEMD_RUN_DIR).exists();
-    if arguments.start && !has_systemd {
+/// Checks that the systemd units can start processes that are configured in `config_dir`.
+fn check_systemd_units(has_systemd: bool, config_dir: &Path) -> Result<()> {
+    if !has_systemd {
         bail!("--start requires systemd: omit it, and start the processes by other means");
     }
-    let config_dir = std::path::absolute(&arguments.config_dir)?;
-    let can_use_systemd_units = has_systemd && config_dir == Path::new("/etc/tenfour");
-    if arguments.start && !can_use_systemd_units {
+    if config_dir != Path::new("/etc/tenfour") {
         bail!("--start cannot be used with --into: the systemd units read only /etc/tenfour");
+    }
+    Ok(())
+}
+
+pub async fn run(arguments: JoinArguments) -> Result<()> {
+    let has_systemd = Path::new(SYSTEMD_RUN_DIR).exists();
+    let config_dir = std::path::absolute(&arguments.config_dir)?;
+    let systemd_check = check_systemd_units(has_systemd, &config_dir);
+    let can_use_systemd_units = systemd_check.is_ok();
+    if arguments.start {
+        systemd_check?;
     }
     let mut options = arguments.options()?;
     let request = BundleRequest {
@@ -440,6 +449,16 @@ fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn start_requires_systemd_and_the_default_directory() {
+        let check = |has_systemd, dir: &str| check_systemd_units(has_systemd, Path::new(dir));
+        assert!(check(true, "/etc/tenfour").is_ok());
+        assert!(check(true, "/etc/tenfour/").is_ok());
+        assert!(check(false, "/etc/tenfour").is_err());
+        let error = check(true, "/srv/tenfour").unwrap_err();
+        assert!(error.to_string().contains("--into"), "{error}");
+    }
 
     #[test]
     fn replica_port_has_a_default() {
