@@ -9,8 +9,6 @@ use s3s::dto::{
     GetBucketCorsOutput, PutBucketCorsInput, PutBucketCorsOutput,
 };
 use s3s::{S3Request, S3Response, S3Result};
-use tenfour_metadata_client::api::cluster::BucketChange;
-use tenfour_ops::buckets;
 
 /// Maximum size of a CORS configuration (the S3 limit).
 const CORS_CONFIG_BYTES_MAX: usize = 64 << 10;
@@ -61,14 +59,7 @@ impl Operations {
         request: S3Request<DeleteBucketCorsInput>,
     ) -> S3Result<S3Response<DeleteBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.get_setting(&access, CORS_DOCUMENT).await?.is_some() {
-            let change = BucketChange::Document {
-                name: CORS_DOCUMENT.to_owned(),
-                text: None,
-            };
-            buckets::change_settings(&*self.backend, &access, change)
-                .await
-                .map_err(to_s3_error)?;
+        if self.remove_setting(&access, CORS_DOCUMENT).await? {
             self.refresh_config().await;
         }
         Ok(S3Response::new(DeleteBucketCorsOutput {}))

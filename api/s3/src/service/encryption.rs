@@ -18,7 +18,6 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::{CustomerKey, EncryptionRequest};
-use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 use tenfour_ops::encryption::bucket_default::{
     BLOCKED_ENCRYPTION_TYPES_LEVEL, DOCUMENT_NAME, Rule,
@@ -183,15 +182,7 @@ impl Operations {
         request: S3Request<DeleteBucketEncryptionInput>,
     ) -> S3Result<S3Response<DeleteBucketEncryptionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.get_setting(&access, DOCUMENT_NAME).await?.is_some() {
-            let change = BucketChange::Document {
-                name: DOCUMENT_NAME.to_owned(),
-                text: None,
-            };
-            buckets::change_settings(&*self.backend, &access, change)
-                .await
-                .map_err(to_s3_error)?;
-        }
+        self.remove_setting(&access, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketEncryptionOutput::default()))
     }
 }

@@ -118,20 +118,7 @@ impl Operations {
         request: S3Request<DeleteBucketLifecycleInput>,
     ) -> S3Result<S3Response<DeleteBucketLifecycleOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if buckets::settings(&*self.backend, &access)
-            .await
-            .map_err(to_s3_error)?
-            .documents
-            .contains_key(DOCUMENT_NAME)
-        {
-            let change = BucketChange::Document {
-                name: DOCUMENT_NAME.to_owned(),
-                text: None,
-            };
-            buckets::change_settings(&*self.backend, &access, change)
-                .await
-                .map_err(to_s3_error)?;
-        }
+        self.remove_setting(&access, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))
     }
 

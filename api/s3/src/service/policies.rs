@@ -9,7 +9,6 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Policy;
-use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 use tenfour_ops::requester::{POLICY_DOCUMENT, PublicAccessBlock, StoredPolicy, directory};
 use tenfour_ops::stored_acls;
@@ -109,15 +108,7 @@ impl Operations {
         request: S3Request<DeleteBucketPolicyInput>,
     ) -> S3Result<S3Response<DeleteBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.get_setting(&access, POLICY_DOCUMENT).await?.is_some() {
-            let change = BucketChange::Document {
-                name: POLICY_DOCUMENT.to_owned(),
-                text: None,
-            };
-            buckets::change_settings(&*self.backend, &access, change)
-                .await
-                .map_err(to_s3_error)?;
-        }
+        self.remove_setting(&access, POLICY_DOCUMENT).await?;
         Ok(S3Response::new(DeleteBucketPolicyOutput {}))
     }
 }

@@ -84,6 +84,26 @@ impl Operations {
         Ok(settings.documents.get(name).cloned())
     }
 
+    /// Removes a setting, and returns whether it was set. Commits nothing if it was not, so that
+    /// the request succeeds at every feature level.
+    pub(super) async fn remove_setting(
+        &self,
+        access_request: &AccessRequest,
+        name: &str,
+    ) -> S3Result<bool> {
+        if self.get_setting(access_request, name).await?.is_none() {
+            return Ok(false);
+        }
+        let change = BucketChange::Document {
+            name: name.to_owned(),
+            text: None,
+        };
+        buckets::change_settings(&*self.backend, access_request, change)
+            .await
+            .map_err(to_s3_error)?;
+        Ok(true)
+    }
+
     pub(super) async fn set_setting(
         &self,
         access_request: &AccessRequest,
