@@ -6,10 +6,9 @@ use crate::common::{
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::Permissions;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tenfour_client::{ClientError, Pattern};
 use tenfour_daemon::config::{self, Credentials};
@@ -589,24 +588,7 @@ fn exporter_reports_cluster_state() {
             .await
             .expect("put");
     });
-    let mut exporter_command = Command::new(tenfour_binary());
-    exporter_command
-        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-        .arg(&cluster.dir)
-        .stdout(Stdio::piped());
-    let mut exporter = exporter_command
-        .spawn()
-        .expect("failed to start the exporter");
-    let mut stdout_lines = BufReader::new(exporter.stdout.take().expect("piped")).lines();
-    let first_line = stdout_lines
-        .next()
-        .expect("the exporter should print its URL")
-        .expect("failed to read the exporter's output");
-    let address = first_line
-        .split('/')
-        .nth(2)
-        .expect("the exporter's URL should contain an address")
-        .to_owned();
+    let (mut exporter, address) = cluster.start_exporter();
     let metric_value = |name: &str| {
         let page = http_get(&address, "/metrics");
         assert!(
@@ -664,8 +646,14 @@ fn exporter_reports_cluster_state() {
         Some(0.0),
         "the exporter should keep running after the cluster stops"
     );
-    send_signal(&[exporter.id()], "-TERM");
-    assert!(exporter.wait().expect("the exporter should exit").success());
+    send_signal(&[exporter.0.id()], "-TERM");
+    assert!(
+        exporter
+            .0
+            .wait()
+            .expect("the exporter should exit")
+            .success()
+    );
 }
 
 /// Returns the exit status and standard output of `status --check`, and asserts that standard error

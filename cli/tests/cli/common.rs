@@ -195,6 +195,25 @@ impl TestCluster {
             std::thread::sleep(Duration::from_millis(20));
         }
     }
+
+    /// Starts `tenfour exporter` on a free port. Returns the process and its address.
+    pub fn start_exporter(&self) -> (ChildGuard, String) {
+        let mut command = Command::new(tenfour_binary());
+        command
+            .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
+            .arg(&self.dir)
+            .stdout(Stdio::piped());
+        let mut exporter = ChildGuard(command.spawn().expect("failed to start the exporter"));
+        let mut url = String::new();
+        BufReader::new(exporter.0.stdout.as_mut().expect("piped"))
+            .read_line(&mut url)
+            .expect("failed to read the exporter's output");
+        let address = url
+            .split('/')
+            .nth(2)
+            .expect("the exporter should print its URL");
+        (exporter, address.trim().to_owned())
+    }
 }
 
 impl Drop for TestCluster {

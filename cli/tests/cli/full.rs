@@ -1,13 +1,10 @@
 //! Fills disks of unequal size completely. Acknowledged objects must survive the loss of two nodes,
 //! and `tenfour status` and the metrics must agree on the cluster's health.
 
-use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, block_on, http_get, send_signal, tenfour_binary,
-};
+use crate::common::{TestCluster, TestDirectory, block_on, http_get, send_signal, tenfour_binary};
 use std::fs::Permissions;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use tenfour_client::{ClientError, Pattern, S3};
 
@@ -180,30 +177,12 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
 /// Stops enough nodes to make some objects unreadable, and checks that the metrics, `status
 /// --check` and `status --json` all report the outage.
 fn assert_all_outputs_report_unreadable(cluster: &TestCluster, stopped_nodes: &[u32]) {
-    let mut exporter_command = Command::new(tenfour_binary());
-    exporter_command
-        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-        .arg(&cluster.dir)
-        .stdout(Stdio::piped());
-    let mut exporter = ChildGuard(
-        exporter_command
-            .spawn()
-            .expect("failed to start the exporter"),
-    );
-    let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let first_line = lines
-        .next()
-        .expect("the exporter should print its URL")
-        .expect("failed to read the exporter's output");
-    let address = first_line
-        .split('/')
-        .nth(2)
-        .expect("the exporter's URL should contain an address");
+    let (_exporter, address) = cluster.start_exporter();
     let pids = cluster.node_pids(stopped_nodes);
     send_signal(&pids, "-STOP");
     let started_at = Instant::now();
     loop {
-        let page = http_get(address, "/metrics");
+        let page = http_get(&address, "/metrics");
         if page
             .lines()
             .any(|line| line == "tenfour_nodes_that_may_be_lost -1.0")

@@ -286,26 +286,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         }
     }
 
-    let mut exporter_command = Command::new(tenfour_binary());
-    exporter_command
-        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-        .arg(&cluster.dir)
-        .stdout(Stdio::piped());
-    let mut exporter = ChildGuard(
-        exporter_command
-            .spawn()
-            .expect("failed to start the exporter"),
-    );
-    let mut stdout_lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let first_line = stdout_lines
-        .next()
-        .expect("the exporter should print its URL")
-        .expect("failed to read the exporter's output");
-    let exporter_address = first_line
-        .split('/')
-        .nth(2)
-        .expect("the exporter's URL should contain an address")
-        .to_owned();
+    let (_exporter, exporter_address) = cluster.start_exporter();
     // Ignore `tenfour_event_target_failing`, which is exported only if an event target is
     // configured.
     let mut missing_metrics = referenced_metrics();

@@ -6,7 +6,6 @@ use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, eventually, http_get, tenfour_binary,
 };
 use serde_json::json;
-use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::Pattern;
@@ -89,25 +88,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         eventually(async || client.put("object", body).await).await;
     });
 
-    let mut exporter_command = Command::new(tenfour_binary());
-    exporter_command
-        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-        .arg(&cluster.dir)
-        .stdout(Stdio::piped());
-    let mut exporter = ChildGuard(
-        exporter_command
-            .spawn()
-            .expect("failed to start the exporter"),
-    );
-    let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let url = lines
-        .next()
-        .expect("the exporter should print its URL")
-        .expect("failed to read the exporter's output");
-    let address = url
-        .split('/')
-        .nth(2)
-        .expect("the exporter's URL should contain an address");
+    let (_exporter, address) = cluster.start_exporter();
     let assert_all_outputs_report =
         |state: &str, health_gauge: u8, tolerated_disk_losses: usize, offline_disk_count: usize| {
             let status = wait_until(&cluster, state, |status| {
@@ -139,7 +120,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
                 format!("tenfour_disks_that_may_be_lost {tolerated_disk_losses}.0"),
             ];
             wait_for_output_containing(&[&expected_metrics[0], &expected_metrics[1]], || {
-                http_get(address, "/metrics")
+                http_get(&address, "/metrics")
             });
             status
         };
