@@ -29,7 +29,7 @@ pub(super) struct WindowGrant {
     /// For memory outside the pool: the registration that the window is bound to. The registration
     /// is dropped after the window and before the memory.
     pub(super) host_registration: Option<Arc<HostRegistration>>,
-    pub(super) host: Option<Arc<AdoptedMemory>>,
+    pub(super) caller_memory: Option<Arc<AdoptedMemory>>,
 }
 
 /// A window that is being closed, with its revocation callback. Dropping it deallocates the window
@@ -120,7 +120,7 @@ impl Drop for WindowGrant {
                     binding,
                     self.region.take(),
                     self.host_registration.take(),
-                    self.host.take(),
+                    self.caller_memory.take(),
                 ));
                 return;
             }

@@ -105,13 +105,16 @@ impl VerbsLink {
             binding: None,
             region: None,
             host_registration: None,
-            host: caller_memory,
+            caller_memory,
         };
-        let is_writable = grant.host.as_ref().is_none_or(|host| host.is_writable());
-        let is_dma_buf = grant
-            .host
+        let is_writable = grant
+            .caller_memory
             .as_ref()
-            .is_some_and(|host| host.dma_buf().is_some());
+            .is_none_or(|memory| memory.is_writable());
+        let is_dma_buf = grant
+            .caller_memory
+            .as_ref()
+            .is_some_and(|memory| memory.dma_buf().is_some());
         // Windows cannot be bound to a DMA-BUF, because the kernel rejects the window-binding
         // access flag when it registers a DMA-BUF (`UVERBS_METHOD_REG_DMABUF_MR` in
         // uverbs_std_types_mr.c).
@@ -120,10 +123,10 @@ impl VerbsLink {
         } else {
             device.grant_method
         };
-        match (method, &grant.host) {
+        match (method, &grant.caller_memory) {
             (GrantMethod::Window, None) => {}
-            (GrantMethod::Window, Some(host)) => {
-                grant.host_registration = Some(device.get_or_register_host_memory(host)?);
+            (GrantMethod::Window, Some(memory)) => {
+                grant.host_registration = Some(device.get_or_register_host_memory(memory)?);
             }
             (GrantMethod::WindowOnRegion, _) => {
                 let access = if is_writable {
@@ -169,12 +172,16 @@ impl VerbsLink {
         access: Access,
     ) -> io::Result<Region> {
         let device = &self.device;
-        let (base, base_offset) = match &grant.host {
+        let (base, base_offset) = match &grant.caller_memory {
             None => (device.pool.mapping().base(), 0),
-            Some(host) => (host.start(), host.offset()),
+            Some(memory) => (memory.start(), memory.offset()),
         };
         let offset = (address - ADDRESS_BASE) as usize - base_offset;
-        if let Some(dma_buf) = grant.host.as_ref().and_then(|host| host.dma_buf()) {
+        if let Some(dma_buf) = grant
+            .caller_memory
+            .as_ref()
+            .and_then(|memory| memory.dma_buf())
+        {
             return dma_buf::register(
                 &device.domain,
                 dma_buf,
