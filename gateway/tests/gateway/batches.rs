@@ -2,6 +2,7 @@
 
 use crate::support::client::TestRequest;
 use crate::support::harness::{Cluster, pattern};
+use crate::support::model::READ_FAILS_SUFFIX;
 use crate::support::rdma_front::{RawClient, RdmaTestServer};
 use crate::support::{front, scripts};
 use serde_json::{Value, json};
@@ -354,6 +355,39 @@ async fn customer_key_applies_to_every_item() {
     let keyless_client = fixture.server.client(Provider::Shm, ROOT).await;
     let (results, _) = read(&keyless_client, &[GetItem::new("secret/0")], 100).await;
     assert!(results[0].is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn item_that_fails_midway_leaves_no_gap_for_its_retry() {
+    let model = crate::native_front::model_with_bucket().await;
+    let server = RdmaTestServer::start(model, |_| {}).await;
+    let mut config = server.config(Provider::Shm, crate::native_front::ALICE);
+    (config.retry.attempts_max, config.retry.patience) = (2, Duration::ZERO);
+    let client = Client::connect(config).await.unwrap();
+    let failing_key = format!("first{READ_FAILS_SUFFIX}");
+    let objects = [
+        (failing_key.as_str(), pattern(1, 150_000)),
+        ("second", pattern(2, 200_000)),
+        ("third", pattern(3, 10)),
+    ];
+    let items = objects
+        .each_ref()
+        .map(|(key, bytes)| put_item(&client, key, bytes));
+    for result in client.put_many("photos", &items).await.unwrap() {
+        result.unwrap();
+    }
+
+    let items = objects.each_ref().map(|(key, _)| GetItem::new(*key));
+    let buffer = client.buffer(350_010).await.unwrap();
+    let (buffer, result) = client.get_many("photos", &items, buffer).await;
+    let (buffer, batch) = (buffer.unwrap(), result.unwrap());
+    let error = batch.items[0].as_ref().unwrap_err();
+    assert_eq!(error.code(), Some("ServiceUnavailable"));
+    assert_eq!(batch.missing_bytes, 0);
+    for (index, span) in [(1, 0..200_000), (2, 200_000..200_010)] {
+        assert_eq!(batch.items[index].as_ref().unwrap().span(), span);
+        assert!(buffer[span] == objects[index].1[..]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

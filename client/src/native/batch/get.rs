@@ -43,7 +43,7 @@ struct BatchReader<'a> {
 impl Client {
     /// Reads up to 1,024 objects, or ranges of them, from one bucket into one buffer.
     ///
-    /// The data is packed without padding. It is in the order of `items` unless an item failed or was
+    /// The data is packed without padding. It is in the order of `items` unless an item was
     /// retried, so locate it with [`GotItem::span`]. An item that does not fit in the rest of the
     /// buffer fails with the code [`BUFFER_TOO_SMALL`]; see [`GotMany::missing_bytes`].
     ///
@@ -156,8 +156,8 @@ impl BatchReader<'_> {
         Ok(())
     }
 
-    /// Sends one batch request for the items in `pending_indexes`. Afterwards `pending_indexes` holds the items
-    /// that may be retried, and the result holds the failure of one of those items.
+    /// Sends one batch request for the items in `pending_indexes`. Leaves there the items that may
+    /// be retried, and returns the failure of one of them.
     async fn attempt_batch(
         &mut self,
         pending_indexes: &mut Vec<usize>,
@@ -294,7 +294,8 @@ impl BatchReader<'_> {
         }
     }
 
-    /// Verifies the data that the gateway wrote to `offset` for an item.
+    /// Verifies the data that the gateway wrote to `offset` for an item. Moves the data over any gap
+    /// that failed items have left before it, so that their retries find the space.
     async fn verify(
         &mut self,
         link: &Link,
@@ -310,11 +311,18 @@ impl BatchReader<'_> {
         );
         let got = verify_read(response, data, served, link.digest_kind).await?;
         let got = got.check_range(&self.items[index].options())?;
-        Ok(self.record_item(got, offset))
+        if offset > self.filled_bytes
+            && let Some(buffer) = self.buffer.as_mut()
+        {
+            buffer.copy_within(offset..offset + got.bytes, self.filled_bytes);
+        }
+        Ok(self.record_item(got))
     }
 
-    fn record_item(&mut self, got: Got, offset: usize) -> GotItem {
-        self.filled_bytes = offset + got.bytes;
+    /// Records an item whose data directly follows that of the items recorded before.
+    fn record_item(&mut self, got: Got) -> GotItem {
+        let offset = self.filled_bytes;
+        self.filled_bytes += got.bytes;
         GotItem {
             object: got.object,
             range: got.range,
@@ -369,7 +377,7 @@ impl BatchReader<'_> {
                         client.inner.record_copy(got.bytes);
                     }
                     self.output.served = got.served.clone();
-                    self.output.items[index] = Ok(self.record_item(got, offset));
+                    self.output.items[index] = Ok(self.record_item(got));
                 }
                 Ok(Ok((_, got))) => self.reject_oversized(index, got.bytes as u64),
                 Ok(Err(bytes)) => self.reject_oversized(index, bytes),
