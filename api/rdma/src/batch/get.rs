@@ -67,7 +67,11 @@ impl SessionContext {
                         let object_offset = offset;
                         offset += range_bytes(&object);
                         state.transports = object.transports;
-                        let result = self.write_object(&mut writer, read, object).await?;
+                        let result = self.write_object(&mut writer, read, object).await;
+                        // The client may have received a part of the object, so audit the read.
+                        let result = result.inspect_err(|error| {
+                            self.finish_item(&item_states[position], &Err(error.clone()));
+                        })?;
                         (object_offset, result)
                     }
                     (Err(error), _) => (overflow_sizes[position], Err(error)),

@@ -167,7 +167,7 @@ impl Client {
         for items in split_into_messages(items) {
             let message = ToGateway::WriteItems { id: call.id, items };
             let send_result = call.send_followup(&message).await;
-            send_result.map_err(|_| Failure::connection_broken(false))?;
+            send_result.map_err(|_| Failure::connection_broken(bodies.is_none()))?;
         }
         let protocol_failure = || Failure {
             may_have_applied: true,
