@@ -15,8 +15,10 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import boto3
 from botocore.auth import SigV4Auth
@@ -61,7 +63,7 @@ def main() -> None:
     s3 = boto3.client("s3", endpoint_url=ENDPOINT, region_name="us-east-1", aws_access_key_id=OWNER.access_key, aws_secret_access_key=OWNER.secret_key)
     objects = {f"open/{number}": os.urandom(number * 37) for number in range(300)}
     objects |= {"large": os.urandom(11 << 20), "größe/" + "x" * 200: b"long name", "text": b"compressible " * 100_000}
-    hostile = {key: key.encode() for key in ["../up", "a/../../b", "/absolute", "directory/", "line\nbreak", ERRORS]}
+    hostile = {key: key.encode() for key in ["../up", "a/../../b", "/absolute", "directory/", "line\nbreak", ERRORS, "open", "y" * 252 + "/" + "y" * 256, "." * 1024]}
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda item: s3.put_object(Bucket="bucket", Key=item[0], Body=item[1]), (objects | hostile).items()))
 
@@ -78,11 +80,15 @@ def main() -> None:
     if shutil.which("zstd"):
         assert members((status, subprocess.run(["zstd", "-d"], input=compressed, capture_output=True, check=True).stdout)) == expected
 
-    found = members(bundle(list(hostile)))
-    assert [content for _, content in found] == list(hostile.values())
+    *found, last = members(bundle([*hostile, "open/1"]))
+    assert [content for _, content in found] == list(hostile.values()) and last[0] == "open/1"
     for name, content in found:
-        directory, file_name = name.split("/")
+        directory, file_name = name.replace("+/", "").split("/")
         assert directory == "__bundle_escaped" and urllib.parse.unquote_to_bytes(file_name) == content, name
+    with tempfile.TemporaryDirectory() as root:
+        subprocess.run(["tar", "-x", "-C", root], input=bundle([*hostile, "open/1"])[1], check=True)
+        extracted = {str(path.relative_to(root)): path.read_bytes() for path in Path(root).rglob("*") if path.is_file()}
+    assert extracted == dict([*found, last])
 
     *found, (name, document) = members(bundle(["missing", "open/1", "k" * 2000]))
     assert (found, name) == ([("open/1", objects["open/1"])], ERRORS)

@@ -257,6 +257,7 @@ impl Bundle {
     async fn write(&self, first_objects: Vec<OpenResult>, mut output: Output) -> io::Result<()> {
         let (mut objects, mut position) = (first_objects.into_iter(), 0);
         let (mut totals, mut skipped_keys) = (Totals::default(), Vec::new());
+        let member_names = tar::MemberNames::new(&self.keys);
         while position < self.keys.len() {
             let started_at = Instant::now();
             if objects.len() == 0 {
@@ -271,7 +272,7 @@ impl Bundle {
                     Ok(object) => {
                         totals.object_count += 1;
                         totals.object_bytes += object.manifest.size;
-                        write_object(&mut output, key, object).await?;
+                        write_object(&mut output, &member_names.for_key(key), object).await?;
                     }
                     Err(error) if self.on_error == OnError::Skip => {
                         skipped_keys.push(json!({ "key": key, "reason": error.code() }));
@@ -328,9 +329,9 @@ impl Bundle {
     }
 }
 
-async fn write_object(output: &mut Output, key: &str, mut object: OpenObject) -> io::Result<()> {
+async fn write_object(output: &mut Output, name: &str, mut object: OpenObject) -> io::Result<()> {
     let (size, mut written_bytes) = (object.manifest.size, 0);
-    let header = tar::header(&tar::member_name(key), size, object.manifest.modified_ms);
+    let header = tar::header(name, size, object.manifest.modified_ms);
     output.write(&header).await?;
     while written_bytes < size {
         let data = object

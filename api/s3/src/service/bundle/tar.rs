@@ -1,7 +1,6 @@
 //! Writes the headers of a POSIX (pax) tar archive whose members are all regular files.
 //!
-//! Invariant: no member's path escapes the extraction directory, and different keys get different
-//! paths.
+//! Invariant: every member can be extracted to a file of its own within the extraction directory.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -13,40 +12,78 @@ pub(super) const ERRORS_MEMBER: &str = "__bundle_errors.json";
 const RESERVED_PREFIX: &str = "__bundle_";
 /// The archive directory for objects whose keys are not safe as paths.
 const ESCAPED_DIRECTORY: &str = "__bundle_escaped/";
-const NAME_BYTES_MAX: usize = 100;
+/// `NAME_MAX` of Linux file systems.
+const FILE_NAME_BYTES_MAX: usize = 255;
+const NAME_FIELD_BYTES: usize = 100;
 /// The largest number in a field of 11 octal digits.
 const OCTAL_FIELD_MAX: u64 = (1 << 33) - 1;
 const TYPE_REGULAR_FILE: u8 = b'0';
 const TYPE_PAX_HEADER: u8 = b'x';
 
-/// Returns the member name for `key`, which is normally the key itself. An unsafe key is
-/// percent-encoded into one file name in `ESCAPED_DIRECTORY`. A key is unsafe if it starts or ends
-/// with `/`, starts with `RESERVED_PREFIX`, has an empty, `.` or `..` segment, or contains a
-/// backslash or a control character.
-pub(super) fn member_name(key: &str) -> Cow<'_, str> {
-    let is_unsafe = key.starts_with('/')
-        || key.ends_with('/')
-        || key.contains("//")
-        || key.starts_with(RESERVED_PREFIX)
-        || key.split('/').any(|segment| matches!(segment, "." | ".."))
-        || key.contains(|character: char| character == '\\' || character.is_control());
-    if !is_unsafe {
-        return key.into();
+/// Maps the keys of one bundle to member names.
+pub(super) struct MemberNames<'a> {
+    /// The keys that are safe as paths, sorted.
+    safe_keys: Vec<&'a str>,
+}
+
+impl<'a> MemberNames<'a> {
+    pub(super) fn new(keys: &'a [String]) -> Self {
+        let keys = keys.iter().map(String::as_str);
+        let mut safe_keys: Vec<_> = keys.filter(|key| is_safe_path(key)).collect();
+        safe_keys.sort_unstable();
+        Self { safe_keys }
     }
+
+    /// Returns the key itself, unless it is unsafe as a path or names a directory of another key.
+    pub(super) fn for_key<'key>(&self, key: &'key str) -> Cow<'key, str> {
+        if is_safe_path(key) && !self.is_directory(key) {
+            key.into()
+        } else {
+            escape(key).into()
+        }
+    }
+
+    fn is_directory(&self, key: &str) -> bool {
+        let prefix = format!("{key}/");
+        let position = self
+            .safe_keys
+            .partition_point(|other_key| *other_key < prefix.as_str());
+        self.safe_keys
+            .get(position)
+            .is_some_and(|other_key| other_key.starts_with(&prefix))
+    }
+}
+
+fn is_safe_path(key: &str) -> bool {
+    let is_file_name =
+        |segment: &str| !matches!(segment, "" | "." | "..") && segment.len() <= FILE_NAME_BYTES_MAX;
+    key.split('/').all(is_file_name)
+        && !key.starts_with(RESERVED_PREFIX)
+        && !key.contains(|character: char| character == '\\' || character.is_control())
+}
+
+/// Percent-encodes a key as a file name in `ESCAPED_DIRECTORY`. A name that is too long is split
+/// into directories whose names end with `+`, which no escaped file name does.
+fn escape(key: &str) -> String {
     let mut name = ESCAPED_DIRECTORY.to_owned();
+    let mut segment_start = name.len();
     for byte in key.bytes() {
+        if name.len() - segment_start + "%XX+".len() > FILE_NAME_BYTES_MAX {
+            name.push_str("+/");
+            segment_start = name.len();
+        }
         if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') {
             name.push(byte.into());
         } else {
             let _ = write!(name, "%{byte:02X}");
         }
     }
-    name.into()
+    name
 }
 
 /// Returns the blocks that precede a member's data.
 pub(super) fn header(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
-    let fits_name_field = name.len() <= NAME_BYTES_MAX && name.is_ascii();
+    let fits_name_field = name.len() <= NAME_FIELD_BYTES && name.is_ascii();
     let mut pax_records = String::new();
     if !fits_name_field {
         pax_records += &pax_record("path", name);
@@ -108,6 +145,43 @@ fn ustar_block(name: &str, size: u64, modified_s: u64, type_flag: u8) -> [u8; BL
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn member_name(key: &str) -> String {
+        MemberNames::new(&[key.to_owned()]).for_key(key).into()
+    }
+
+    #[test]
+    fn key_that_names_a_directory_of_another_is_escaped() {
+        let keys = ["a/b", "a.txt", "a", "a/b/c", "d", "d/", "a/b/c"].map(str::to_owned);
+        let names = MemberNames::new(&keys);
+        assert_eq!(
+            keys.each_ref().map(|key| names.for_key(key)),
+            [
+                "__bundle_escaped/a%2Fb",
+                "a.txt",
+                "__bundle_escaped/a",
+                "a/b/c",
+                "d",
+                "__bundle_escaped/d%2F",
+                "a/b/c"
+            ]
+        );
+    }
+
+    #[test]
+    fn long_file_names_are_split() {
+        assert_eq!(member_name(&"x".repeat(255)), "x".repeat(255));
+        assert_eq!(
+            member_name(&"x".repeat(256)),
+            format!("{ESCAPED_DIRECTORY}{}+/xxxx", "x".repeat(252))
+        );
+        let name = member_name(&".".repeat(1024));
+        assert!(name.len() < 4096 && name.split('/').all(|segment| segment.len() <= 255));
+        assert_eq!(
+            name.replace("+/", ""),
+            format!("{ESCAPED_DIRECTORY}{}", "%2E".repeat(1024))
+        );
+    }
 
     #[test]
     fn unsafe_keys_become_single_file_names() {
