@@ -6,13 +6,15 @@
 //! that needs a newer level.
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, eventually, installed_tool, send_signal, tenfour_binary,
+    TestCluster, TestDirectory, block_on, eventually, first_free_port, installed_tool, send_signal,
+    tenfour_binary,
 };
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tenfour_client::native::{Client, ClientConfig, GetItem, PutItem};
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::Metadata;
@@ -482,6 +484,45 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
     }
 }
 
+/// Stores and reads a batch. A gateway of release be64bb09 needs one request per item, and so do
+/// the metadata replicas and nodes until the level is raised.
+async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: &str) {
+    let credentials = &cluster.credentials;
+    let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
+    let endpoint = format!("tcp:{rdma_address}").parse();
+    config.endpoints = vec![endpoint.expect("invalid endpoint")];
+    config.retry.overwrite = true;
+    let client = Client::connect(config).await.expect("failed to connect");
+    let items = [("small", 10), ("large", 600_000)].map(|(key, size)| {
+        let body = client.adopt_bytes(vec![key.as_bytes()[0]; size].into());
+        PutItem::new(key, body.freeze())
+    });
+    let results = client.put_many(bucket, &items).await;
+    for result in results.expect("failed to send the batch") {
+        result.expect("failed to store an item");
+    }
+
+    let items = ["small", "missing", "large"].map(GetItem::new);
+    let buffer = client.adopt_bytes(vec![0; 600_010].into());
+    let (buffer, result) = client.get_many(bucket, &items, buffer).await;
+    let buffer = buffer.expect("the buffer should be returned");
+    let batch = result.expect("failed to read the batch");
+    let results: Vec<_> = batch
+        .items
+        .iter()
+        .map(|result| match result {
+            Ok(item) => Ok(buffer[item.span()].to_vec()),
+            Err(error) => Err(error.code()),
+        })
+        .collect();
+    let expected_results = [
+        Ok(vec![b's'; 10]),
+        Err(Some("NoSuchKey")),
+        Ok(vec![b'l'; 600_000]),
+    ];
+    assert!(results == expected_results, "{:?}", batch.items);
+}
+
 /// Upgrades all processes but one to this build, rolls them back to the release, and then upgrades
 /// every process. Objects and settings written in each phase must stay usable.
 #[test]
@@ -512,7 +553,9 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             .to_str()
             .expect("the launcher's path should be UTF-8"),
     )];
-    let cluster = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &env_vars)
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
+    let options = ["--nodes", "5", "--rdma", &rdma_address];
+    let cluster = TestCluster::try_start(&test_dir, 2, &options, &env_vars)
         .expect("failed to start a cluster with the released binary");
     let process_names = |role: &str, count: u32, digit_count: usize| -> Vec<String> {
         (1..=count)
@@ -597,11 +640,13 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         };
 
         tag_bucket("before").await;
+        assert_batches_work(&cluster, &rdma_address, "before").await;
         for name in all_processes_but_last {
             switch_binary(name, true).await;
         }
         tag_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
+        assert_batches_work(&cluster, &rdma_address, "mixed").await;
         let (raise_succeeded, error_text) = run_admin_level(&cluster, &["--raise"]);
         assert!(
             !raise_succeeded && error_text.contains("feature level above 3"),

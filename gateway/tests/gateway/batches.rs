@@ -3,7 +3,7 @@
 use crate::support::client::TestRequest;
 use crate::support::harness::{Cluster, pattern};
 use crate::support::model::READ_FAILS_SUFFIX;
-use crate::support::rdma_front::{RawClient, RdmaTestServer};
+use crate::support::rdma_front::{RawClient, RdmaTestServer, scale_timeouts};
 use crate::support::{front, scripts};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -34,7 +34,12 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Self {
-        let cluster = Cluster::start(14, 1).await;
+        Self::start_with_nodes(14).await
+    }
+
+    async fn start_with_nodes(node_count: u32) -> Self {
+        scale_timeouts();
+        let cluster = Cluster::start(node_count, 1).await;
         let gateway = cluster.gateway().await;
         let audit = AuditLog::default().with_recent_requests();
         let server = RdmaTestServer::start(gateway.clone(), |config| {
@@ -453,4 +458,36 @@ async fn bundles_are_read_by_tar_libraries() {
             .load(Ordering::Relaxed)
             > 0
     );
+}
+
+mod verbs {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs an RDMA device: tools/with-rxe"]
+    async fn batches_round_trip_through_pool_and_caller_memory() {
+        let fixture = Fixture::start_with_nodes(3).await;
+        let client = fixture.server.client(Provider::Verbs, ROOT).await;
+        let objects = generate_objects("verbs", [4096, 0, 1, 100_000, 1_200_000, 5000]);
+        store(&client, &objects, &PutOptions::default()).await;
+        assert_reads_back(&client, &objects).await;
+
+        let items = ["verbs/0", "missing", "verbs/3", "verbs/5"].map(GetItem::new);
+        let buffer = client.adopt_bytes(vec![0; 10_000].into());
+        let (buffer, result) = client.get_many("bucket", &items, buffer).await;
+        let (buffer, batch) = (buffer.unwrap(), result.unwrap());
+        let codes: Vec<_> = batch
+            .items
+            .iter()
+            .map(|item| item.as_ref().err().and_then(Error::code))
+            .collect();
+        assert_eq!(
+            codes,
+            [None, Some("NoSuchKey"), Some(BUFFER_TOO_SMALL), None]
+        );
+        assert!(buffer[..4096] == objects[0].1[..] && buffer[4096..9096] == objects[5].1[..]);
+        assert_eq!(batch.served.carrier, "verbs");
+        let counters = fixture.gateway.counters();
+        assert!(counters.batched_fetches.load(Ordering::Relaxed) > 0);
+    }
 }
