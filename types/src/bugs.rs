@@ -64,6 +64,9 @@ pub enum Bug {
     /// A reader mistakes a lost data shard of a shortened stripe for an omitted shard, and returns
     /// zeros.
     LostShardIsZero,
+    /// A batched lookup omits missing keys from its response, so that the following keys get the
+    /// objects of other keys.
+    BatchOmitsMissingKeys,
     /// The memory of an object that was loaded for one-sided reads is reused for another object
     /// while clients still read that memory.
     LoadedCopyReused,
@@ -82,7 +85,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -104,6 +107,7 @@ impl Bug {
         Self::LastPackageFlagNotAuthenticated,
         Self::DeadRaftCoreIgnored,
         Self::LostShardIsZero,
+        Self::BatchOmitsMissingKeys,
         Self::LoadedCopyReused,
         Self::HandleOutlivesRight,
         Self::DirectReadUnverified,
@@ -142,6 +146,7 @@ impl Bug {
             Self::LastPackageFlagNotAuthenticated => "end-not-sealed",
             Self::DeadRaftCoreIgnored => "dead-core-ignored",
             Self::LostShardIsZero => "lost-shard-is-zero",
+            Self::BatchOmitsMissingKeys => "batch-omits-missing",
             Self::LoadedCopyReused => "loaded-copy-reused",
             Self::HandleOutlivesRight => "handle-outlives-right",
             Self::DirectReadUnverified => "direct-unverified",

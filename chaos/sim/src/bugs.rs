@@ -22,7 +22,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// Simulated memory and links never corrupt data, so in a simulation this message indicates a bug.
 const CORRUPTION_LOG: &str = "shards arrived damaged but are intact";
 
-const SCENARIOS: [BugScenario; 21] = [
+const SCENARIOS: [BugScenario; 22] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --faults blackout",
@@ -133,6 +133,12 @@ const SCENARIOS: [BugScenario; 21] = [
         Bug::LostShardIsZero,
         "--plain --load-s 1 --bytes-max 100KiB --nodes 3 --faults kill@4:400+500",
         &["I3"],
+    ),
+    // Batches name keys that have not been written yet, followed by keys that have.
+    (
+        Bug::BatchOmitsMissingKeys,
+        "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
+        &["I2", "I3"],
     ),
     // Several object versions of the same size are loaded into gateway memory for one-sided reads,
     // and all are read afterwards.

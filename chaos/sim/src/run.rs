@@ -87,6 +87,13 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&exits));
     tokio::task::spawn_local(async move { supervised_cluster.supervise(&supervisor_exits).await });
     let endpoints = open_endpoints(&cluster, options.use_versioned_bucket).await?;
+    let mut batch_endpoints = endpoints.clone();
+    if options.use_versioned_bucket {
+        for (endpoint, address) in batch_endpoints.iter_mut().zip(cluster.rdma_endpoints()) {
+            let (name, versions) = (endpoint.name.clone(), endpoint.versions.clone());
+            *endpoint = Endpoint::open(name, &address, versions).await?;
+        }
+    }
     let mut direct_reader = None;
     if options.direct_reads {
         // The first gateway encrypts objects, which rules out direct reads.
@@ -99,9 +106,11 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let mut workers = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
-        .flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients_per_gateway));
-    for (client_id, endpoint) in (0..).zip(client_endpoints) {
+        .zip(&batch_endpoints)
+        .flat_map(|pair| std::iter::repeat_n(pair, options.clients_per_gateway));
+    for (client_id, (endpoint, batch_endpoint)) in (0..).zip(client_endpoints) {
         let worker = Worker::new(client_id, endpoint.clone(), journal.clone(), seed)
+            .with_batch_endpoint(batch_endpoint.clone())
             .with_max_object_bytes(options.bytes_max);
         workers.spawn_local(worker.run(load_start + options.load_duration));
     }

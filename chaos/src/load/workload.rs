@@ -88,6 +88,7 @@ pub struct Worker {
     pub client_id: u16,
     pub endpoint: Endpoint,
     pub journal: Journal,
+    batch_endpoint: Endpoint,
     random: StdRng,
     sequence: u32,
     last_seen_values: HashMap<String, Value>,
@@ -99,6 +100,7 @@ impl Worker {
         let random = StdRng::seed_from_u64(seed ^ (u64::from(client_id) + 1) << 40);
         Self {
             client_id,
+            batch_endpoint: endpoint.clone(),
             endpoint,
             journal,
             random,
@@ -111,6 +113,13 @@ impl Worker {
     /// Limits the size of bodies, including multipart uploads.
     pub fn with_max_object_bytes(mut self, object_bytes_max: u64) -> Self {
         self.object_bytes_max = object_bytes_max.clamp(OBJECT_BYTES_MIN + 1, OBJECT_BYTES_MAX);
+        self
+    }
+
+    /// Sends batches through another connection to the same gateway. Over HTTP, they would be sent
+    /// as single requests.
+    pub fn with_batch_endpoint(mut self, endpoint: Endpoint) -> Self {
+        self.batch_endpoint = endpoint;
         self
     }
 

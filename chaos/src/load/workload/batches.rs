@@ -42,7 +42,7 @@ impl Worker {
             items.push(GetItem::new(key).with_range(range));
         }
         let start_us = self.journal.now_us();
-        let outcomes = timeout(OPERATION_TIMEOUT, self.endpoint.get_many(&items)).await;
+        let outcomes = timeout(OPERATION_TIMEOUT, self.batch_endpoint.get_many(&items)).await;
         let outcomes = outcomes.unwrap_or_else(|_| {
             vec![Some(Outcome::Failed(TIMEOUT_REASON.to_owned())); items.len()]
         });
@@ -76,7 +76,7 @@ impl Worker {
             writes.push((key, self.next_value(object_bytes), condition));
         }
         let start_us = self.journal.now_us();
-        let outcomes = timeout(OPERATION_TIMEOUT, self.endpoint.put_many(&writes)).await;
+        let outcomes = timeout(OPERATION_TIMEOUT, self.batch_endpoint.put_many(&writes)).await;
         let outcomes = outcomes
             .unwrap_or_else(|_| vec![Outcome::Unknown(TIMEOUT_REASON.to_owned()); writes.len()]);
         for ((key, value, condition), outcome) in writes.into_iter().zip(outcomes) {

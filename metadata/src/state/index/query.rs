@@ -13,6 +13,7 @@ use tenfour_metadata_client::api::index::{
     IndexQuery, IndexResponse, ObjectView, Part, PartPage, SEGMENTS_MAX, Segment, UploadPartsPage,
     UploadView, VersionedIndexResponse,
 };
+use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::{LIST_KEYS_MAX, MESSAGE_BYTES_MAX, PARTS_MAX};
 use tenfour_types::native::batch::{BATCH_ITEMS_MAX, encoded_bytes};
 use tenfour_types::{
@@ -262,6 +263,9 @@ fn query_objects(
     let (mut views, mut response_bytes) = (Vec::new(), 0_usize);
     for (key, range) in reads.iter().take(BATCH_ITEMS_MAX) {
         let view = query_version(table, (bucket, key), None, Some(*range), None)?;
+        if view.is_none() && is_planted(Bug::BatchOmitsMissingKeys) {
+            continue;
+        }
         response_bytes = response_bytes.saturating_add(encoded_bytes(&view));
         if response_bytes > MESSAGE_BYTES_MAX / 2 {
             break;
