@@ -468,6 +468,110 @@ mod tests {
     }
 
     #[test]
+    fn batch_messages_round_trip() {
+        use crate::native::batch::{ItemResult, ReadItem, WriteItem};
+        use crate::native::{
+            Content, Operation, Precondition, Range, Refusal, Request, Response, Retry,
+            TransferMode,
+        };
+        use crate::shard_service::BlockRange;
+        let destination = Remote {
+            address: 0x7f00_0000_1000,
+            bytes: 1 << 20,
+            key: u64::MAX,
+        };
+        let encode_request = |operation| {
+            let request = Request {
+                bucket: "b".into(),
+                key: String::new(),
+                expected_owner: None,
+                operation,
+            };
+            ToGateway::Request { id: 7, request }.to_bytes()
+        };
+        let get_many = Operation::GetMany {
+            count: 2,
+            destination: Some(destination),
+        };
+        let read_item = |range| ReadItem {
+            key: "k".into(),
+            range,
+        };
+        let read_items = ToGateway::ReadItems {
+            id: 7,
+            items: vec![read_item(Range::All), read_item(Range::From(1, Some(9)))],
+        };
+        let write_items = ToGateway::WriteItems {
+            id: 7,
+            items: vec![WriteItem {
+                key: "k".into(),
+                headers: Headers::default(),
+                precondition: Precondition::Absent,
+                content: Content {
+                    size: 5,
+                    digest: [9; 32],
+                    md5: None,
+                    checksum: None,
+                    checksum_kind: None,
+                    mode: TransferMode::Inline,
+                },
+            }],
+        };
+        let stored = Response::Stored {
+            etag: ETag {
+                md5: [1; 16],
+                parts: None,
+            },
+            checksums: Vec::new(),
+        };
+        let rejection = Refusal {
+            code: "SlowDown".into(),
+            message: "later".into(),
+            retry: Retry::Later,
+        };
+        let to_item_result = |result| ItemResult {
+            offset_or_size: 300,
+            result,
+        };
+        let item_results = ToClient::ItemResults {
+            id: 7,
+            results: [Ok(stored), Err(rejection)].map(to_item_result).into(),
+        };
+        let seeds = [
+            ("get-many", encode_request(get_many)),
+            ("put-many", encode_request(Operation::PutMany { count: 1 })),
+            ("read-items", read_items.to_bytes()),
+            ("write-items", write_items.to_bytes()),
+            ("item-results", item_results.to_bytes()),
+        ];
+        replay("types_native", native, &seeds);
+
+        let range = BlockRange {
+            shard: shard(2),
+            offset: 16 << 10,
+            bytes: 5000,
+        };
+        let fetch_many = ToNode::FetchMany {
+            request: 4,
+            ranges: vec![range; 2],
+            destination,
+        };
+        let table = ShardTable {
+            payload_bytes: 32 << 10,
+            block_sums: vec![1, u64::MAX],
+        };
+        let fetched_many = FromNode::FetchedMany {
+            request: 4,
+            results: vec![Ok(table), Err(ShardError::NotFound)],
+        };
+        let seeds = [
+            ("fetch-many", fetch_many.to_bytes()),
+            ("fetched-many", fetched_many.to_bytes()),
+        ];
+        replay("types_messages", messages, &seeds);
+    }
+
+    #[test]
     fn rdma_tokens_round_trip() {
         use crate::rdma_token::control::{HeaderList, Op};
         use crate::rdma_token::{DcDescriptor, Psn, QueuePairToken, RcToken, SessionId};

@@ -15,7 +15,7 @@ use crate::request::normalize::xml::normalize;
 use crate::request::signature::{RequestRules, SigV2, SignatureKind};
 use crate::request::{headers, normalize};
 use crate::response::xml::escape_references;
-use crate::service::translate;
+use crate::service::{bundle, translate};
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -317,7 +317,8 @@ pub fn xml(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that the values we parse from queries and headers have one canonical encoding.
+/// Checks that the values we parse from queries and headers have one canonical encoding, and that
+/// the key list of a bundle survives a round trip.
 pub fn text(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
@@ -354,7 +355,13 @@ pub fn text(bytes: &[u8]) -> bool {
         );
         true
     });
-    is_query | is_token | is_etag | is_checksum | translate::parse_copy_range(text).is_ok()
+    let is_key_list = bundle::parse_keys(bytes).is_ok_and(|keys| {
+        let json = serde_json::json!({ "keys": keys }).to_string();
+        assert_eq!(bundle::parse_keys(json.as_bytes()).ok(), Some(keys));
+        true
+    });
+    let is_copy_range = translate::parse_copy_range(text).is_ok();
+    is_query | is_token | is_etag | is_checksum | is_key_list | is_copy_range
 }
 
 #[cfg(test)]
@@ -525,6 +532,11 @@ mod tests {
             ("etag", b"abababababababababababababababab-12".to_vec()),
             ("crc32", b"NSRBwg==".to_vec()),
             ("copy-range", b"bytes=0-9".to_vec()),
+            ("bundle-json", br#"{"keys": ["a", "b/c"]}"#.to_vec()),
+            (
+                "bundle-xml",
+                b"<Bundle><Object><Key>a&amp;b</Key></Object></Bundle>".to_vec(),
+            ),
         ];
         replay("gateway_text", text, &seeds);
     }

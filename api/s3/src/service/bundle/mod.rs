@@ -8,6 +8,8 @@ mod output;
 mod request;
 mod tar;
 
+pub use request::parse_keys;
+
 use super::Operations;
 use crate::body::memory::MemoryBudget;
 use crate::errors::{self, Rejection, to_s3_error};
@@ -148,7 +150,7 @@ impl BundleRoute {
             .input
             .store_all_limited(XML_BYTES_MAX as usize)
             .await;
-        let keys = request::parse_keys(&body.map_err(|_| SourceError::SignatureMismatch)?)?;
+        let keys = parse_keys(&body.map_err(|_| SourceError::SignatureMismatch)?)?;
         let key_bytes = keys
             .iter()
             .map(|key| KEY_OVERHEAD_BYTES + KEY_COPIES * key.len());

@@ -85,7 +85,7 @@ impl Options {
 }
 
 /// Parses `{"keys": [...]}` or `<Bundle><Object><Key>...`.
-pub(super) fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
+pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
     let keys = if body.trim_ascii_start().starts_with(b"<") {
         parse_xml(body).ok_or_else(|| {
             "the XML does not have the form <Bundle><Object><Key>...</Key></Object></Bundle>"
