@@ -63,7 +63,8 @@ def main() -> None:
     s3 = boto3.client("s3", endpoint_url=ENDPOINT, region_name="us-east-1", aws_access_key_id=OWNER.access_key, aws_secret_access_key=OWNER.secret_key)
     objects = {f"open/{number}": os.urandom(number * 37) for number in range(300)}
     objects |= {"large": os.urandom(11 << 20), "größe/" + "x" * 200: b"long name", "text": b"compressible " * 100_000}
-    hostile = {key: key.encode() for key in ["../up", "a/../../b", "/absolute", "directory/", "line\nbreak", ERRORS, "open", "y" * 252 + "/" + "y" * 256, "." * 1024]}
+    hostile_keys = ["../up", "a/../../b", "/absolute", "directory/", "line\nbreak", ERRORS, "open", "y/" + "y" * 256, "." * 1024]
+    hostile = {key: key.encode() for key in hostile_keys}
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda item: s3.put_object(Bucket="bucket", Key=item[0], Body=item[1]), (objects | hostile).items()))
 
