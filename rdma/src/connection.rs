@@ -11,6 +11,7 @@ use crate::engine::grants::{
 use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
 use crate::link::Link;
+use crate::memory::AdoptedMemory;
 use crate::sealed;
 use crate::{
     Buffer, ConnectionError, DeviceRegion, Export, Frozen, GrantError, OperationError, Pool,
@@ -65,8 +66,12 @@ impl Connection {
             });
         }
         let link = &self.open_link.link;
-        let key_allocator = link.key_allocator(buffer.adopted_memory().cloned());
+        let (adopted_memory, is_part) = (buffer.adopted_memory().cloned(), buffer.is_part());
+        let key_allocator = link.key_allocator(adopted_memory.clone());
         let grant = grant_write(&queue_pair.grants, buffer, range, ttl, key_allocator)?;
+        if !is_part {
+            self.count_zero_copy_grant(adopted_memory.as_ref(), grant.remote());
+        }
         link.schedule_expiry(ttl);
         Ok(grant)
     }
@@ -89,6 +94,7 @@ impl Connection {
         let link = &self.open_link.link;
         let key_allocator = link.key_allocator(source.adopted_memory().cloned());
         let grant = grant_read(&queue_pair.grants, &source, range, ttl, key_allocator)?;
+        self.count_zero_copy_grant(source.adopted_memory(), grant.remote());
         link.schedule_expiry(ttl);
         Ok(grant)
     }
@@ -142,8 +148,19 @@ impl Connection {
             ttl,
             key_allocator,
         )?;
+        self.count_zero_copy_grant(Some(region.adopted_memory()), grant.remote());
         link.schedule_expiry(ttl);
         Ok(grant)
+    }
+
+    /// Counts a grant of externally owned memory, if an RDMA device accesses that memory in place.
+    fn count_zero_copy_grant(&self, adopted_memory: Option<&Arc<AdoptedMemory>>, remote: Remote) {
+        if let Some(memory) = adopted_memory
+            && self.provider() == Provider::Verbs
+            && remote.bytes > 0
+        {
+            memory.counters().record_transfer(remote.bytes as usize);
+        }
     }
 
     /// Lets an `shm` peer map an export, and returns the token that the peer needs for that. Only

@@ -353,6 +353,19 @@ mod verbs {
     async fn nodes_deliver_exactly_the_requested_bytes() {
         let fixture = Fixture::start(3, |_| {}).await;
         assert_nodes_deliver_all_ranges(&fixture, Provider::Verbs).await;
+
+        let (client, options) = (fixture.client(Provider::Verbs).await, GetOptions::default());
+        let memory = client.adopt_bytes(vec![0; OBJECT_BYTES].into_boxed_slice());
+        let (memory, result) = client
+            .get_object("bucket", "object", memory, &options)
+            .await;
+        assert_eq!(result.unwrap().served.fabric, "direct");
+        assert!(memory.unwrap()[..] == fixture.content[..]);
+        let counters = client.host_memory_counters();
+        assert_eq!(
+            (counters.zero_copy_transfers, counters.zero_copy_bytes),
+            (1, OBJECT_BYTES as u64)
+        );
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

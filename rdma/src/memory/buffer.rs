@@ -119,6 +119,11 @@ impl Buffer {
         self.adopted_memory().is_some()
     }
 
+    /// Returns whether the buffer was taken from a [`super::BufferParts`].
+    pub(crate) fn is_part(&self) -> bool {
+        matches!(self.backing, Backing::Part { .. })
+    }
+
     /// Returns the domain's pool, even for externally owned memory.
     pub(super) fn pool(&self) -> &Arc<PagePool> {
         match &self.backing {

@@ -35,6 +35,11 @@ impl AtomicHostCounters {
             .fetch_sub(bytes as u64, Ordering::Relaxed);
     }
 
+    pub(crate) fn record_transfer(&self, bytes: usize) {
+        self.device_transfers.fetch_add(1, Ordering::Relaxed);
+        self.device_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
     pub(super) fn snapshot(&self) -> HostCounters {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         HostCounters {
@@ -50,10 +55,5 @@ impl AtomicHostCounters {
 impl AtomicHostCounters {
     pub(crate) fn record_registration(&self) {
         self.registrations.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn record_transfer(&self, bytes: usize) {
-        self.device_transfers.fetch_add(1, Ordering::Relaxed);
-        self.device_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }

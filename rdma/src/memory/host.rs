@@ -20,7 +20,6 @@
 //! memory during a transfer.
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
-#[cfg(feature = "verbs")]
 use super::counters::AtomicHostCounters;
 use super::pages::PagePool;
 #[cfg(feature = "verbs")]
@@ -158,7 +157,6 @@ impl AdoptedMemory {
         self.dma_buf.as_ref()
     }
 
-    #[cfg(feature = "verbs")]
     pub(crate) fn counters(&self) -> &AtomicHostCounters {
         &self.pool.host_counters
     }

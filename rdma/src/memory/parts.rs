@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 /// A buffer whose ranges are handed out as buffers of their own. Each part keeps the whole
 /// buffer's memory alive.
+///
+/// Grants of parts replace a grant of the whole buffer, so [`super::HostCounters`] does not count
+/// them again.
 pub struct BufferParts {
     /// Never dereferenced while it is shared, because the parts own its bytes.
     whole_buffer: Arc<Buffer>,

@@ -79,17 +79,11 @@ impl VerbsLink {
         if bytes > WINDOW_BYTES_MAX {
             return Err(GrantError::NoResources);
         }
-        let caller_memory_for_stats = caller_memory.clone();
-        let key = self
-            .try_open_window(address, bytes, right, caller_memory)
+        self.try_open_window(address, bytes, right, caller_memory)
             .map_err(|error| {
                 tracing::warn!(%error, "failed to grant a peer access to memory on the RDMA device");
                 GrantError::NoResources
-            })?;
-        if let Some(caller_memory) = caller_memory_for_stats {
-            caller_memory.counters().record_transfer(bytes as usize);
-        }
-        Ok(key)
+            })
     }
 
     fn try_open_window(
