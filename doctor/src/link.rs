@@ -269,9 +269,15 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
         return Vec::new();
     }
     let mut findings = Vec::new();
-    for role in &host_config.roles {
-        let mut listen_addresses = role
-            .endpoints
+    // Gateways and clients connect to different listeners of a node, so each needs an RDMA address.
+    let services = host_config.roles.iter().flat_map(|role| {
+        [
+            (role.name, "", &role.endpoints),
+            (role.name, " for clients", &role.client_endpoints),
+        ]
+    });
+    for (role_name, purpose, endpoints) in services {
+        let mut listen_addresses = endpoints
             .iter()
             .filter(|endpoint| endpoint.is_rdma)
             .filter_map(|endpoint| match endpoint.address {
@@ -289,10 +295,10 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
         };
         let rdma_address_texts: Vec<String> =
             rdma_addresses.iter().map(ToString::to_string).collect();
-        let (role_name, rdma_address_list) = (role.name, rdma_address_texts.join(", "));
+        let rdma_address_list = rdma_address_texts.join(", ");
         let text = format!(
-            "the {role_name} listens on {address}, which is not an address of an RDMA device: \
-             configure it to listen on {rdma_address_list}"
+            "the {role_name} listens{purpose} on {address}, which is not an address of an RDMA \
+             device: configure it to listen on {rdma_address_list}"
         );
         findings.push(if is_tcp {
             Finding::warning(
@@ -427,8 +433,8 @@ mod tests {
 
     #[test]
     fn listener_on_non_rdma_address_is_reported() {
-        let config_listening_on = |address: &str| {
-            let endpoint = ListenEndpoint {
+        let config_listening_on = |address: &str, client_address: &str| {
+            let to_endpoint = |address: &str| ListenEndpoint {
                 address: address.parse().unwrap(),
                 is_tcp: true,
                 is_rdma: true,
@@ -436,20 +442,34 @@ mod tests {
             HostConfig {
                 roles: vec![Role {
                     name: "node",
-                    endpoints: vec![endpoint],
+                    endpoints: vec![to_endpoint(address)],
+                    client_endpoints: vec![to_endpoint(client_address)],
                     ..Role::default()
                 }],
                 ..HostConfig::default()
             }
         };
-        let findings = run_checks(&[], &config_listening_on("192.168.0.4:9201"));
+        for (address, client_address, prefix) in [
+            (
+                "192.168.0.4:9201",
+                "10.0.0.4:9203",
+                "the node listens on 192.168.0.4",
+            ),
+            (
+                "10.0.0.4:9201",
+                "192.168.0.4:9203",
+                "the node listens for clients on 192.168.0.4",
+            ),
+        ] {
+            let findings = run_checks(&[], &config_listening_on(address, client_address));
+            let text = &find_by_prefix(&findings, prefix).text;
+            assert!(
+                text.contains("configure it to listen on 10.0.0.4"),
+                "{text}"
+            );
+        }
         assert!(
-            find_by_prefix(&findings, "the node listens on 192.168.0.4")
-                .text
-                .contains("configure it to listen on 10.0.0.4")
-        );
-        assert!(
-            !run_checks(&[], &config_listening_on("10.0.0.4:9201"))
+            !run_checks(&[], &config_listening_on("10.0.0.4:9201", "10.0.0.4:9203"))
                 .iter()
                 .any(|finding| finding.text.contains("listens"))
         );

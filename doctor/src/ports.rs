@@ -24,7 +24,7 @@ pub fn check(root: &HostRoot, host_config: &HostConfig, processes: &[Process]) -
     let endpoints = host_config
         .roles
         .iter()
-        .flat_map(|role| role.endpoints.iter().map(move |endpoint| (role, endpoint)));
+        .flat_map(|role| role.all_endpoints().map(move |endpoint| (role, endpoint)));
     endpoints
         .map(|(role, endpoint)| {
             check_endpoint(

@@ -7,8 +7,7 @@ use tenfour_daemon::config::{
     self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHostError,
     SharedConfig, default_config_path,
 };
-use tenfour_daemon::process::node::DESCRIPTORS_PER_DISK;
-use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta};
+use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta, node};
 use tenfour_node::RepairConfig;
 use tenfour_rdma::TRAFFIC_CLASS;
 use tenfour_types::HostPort;
@@ -30,6 +29,8 @@ pub struct Role {
     pub name: &'static str,
     /// Listen addresses, excluding Unix sockets.
     pub endpoints: Vec<ListenEndpoint>,
+    /// A node's addresses for direct reads (`client_listen`), which `endpoints` does not include.
+    pub client_endpoints: Vec<ListenEndpoint>,
     pub disks: Vec<Disk>,
     /// Memory that the process allocates with its configured options, in bytes.
     pub memory_bytes: u64,
@@ -37,6 +38,12 @@ pub struct Role {
     pub registered_bytes: u64,
     /// Number of file descriptors that the process may need.
     pub file_descriptor_count: u64,
+}
+
+impl Role {
+    pub fn all_endpoints(&self) -> impl Iterator<Item = &ListenEndpoint> {
+        self.endpoints.iter().chain(&self.client_endpoints)
+    }
 }
 
 /// A listen address of a process.
@@ -214,8 +221,8 @@ impl Requirements for NodeFile {
                 .listen
                 .iter()
                 .filter_map(|text| ListenEndpoint::parse_fabric_endpoint(text, &self.fabric))
-                .chain(client_endpoints)
                 .collect(),
+            client_endpoints: client_endpoints.collect(),
             disks: self
                 .disks
                 .iter()
@@ -228,8 +235,8 @@ impl Requirements for NodeFile {
                 .collect(),
             memory_bytes,
             registered_bytes: memory_bytes,
-            file_descriptor_count: (self.disks.len() * DESCRIPTORS_PER_DISK
-                + CONNECTION_DESCRIPTORS) as u64,
+            file_descriptor_count: (node::required_descriptors(self) + CONNECTION_DESCRIPTORS)
+                as u64,
             ..Role::default()
         }
     }
@@ -344,6 +351,23 @@ gateway = true
             "{endpoints:?}"
         );
         assert!(HostConfig::read(Some(&config_path), Some("nobody")).is_err());
+    }
+
+    #[test]
+    fn direct_reads_need_a_port_memory_and_file_descriptors() {
+        let dir = tempfile::tempdir().unwrap();
+        let config_path = dir.path().join("cluster.toml");
+        let text = SHARED_CONFIG_TOML.replace("[node]", "[node]\nclient_listen = [':9203']");
+        std::fs::write(&config_path, text).unwrap();
+        let host_config = HostConfig::read(Some(&config_path), Some("storage-2")).unwrap();
+        let node = &host_config.roles[1];
+        let last_endpoint = node.all_endpoints().last().unwrap();
+        assert_eq!(last_endpoint.address.to_string(), "10.0.0.2:9203");
+        assert!(last_endpoint.is_rdma && last_endpoint.is_tcp && !host_config.needs_rdma);
+        assert_eq!(
+            (node.registered_bytes, node.file_descriptor_count),
+            ((1024 + 2 * 32 + 256) << 20, 1024 + 2 * 150 + 4096)
+        );
     }
 
     #[test]

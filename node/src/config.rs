@@ -15,6 +15,8 @@ pub const CLIENT_BYTES_DEFAULT: usize = 256 << 20;
 /// Minimum size of the memory for direct reads, including reads to dynamically connected (DC)
 /// targets.
 pub const CLIENT_BYTES_MIN: usize = 16 << 20;
+/// Maximum number of connections to each listener for direct reads.
+pub const CLIENT_CONNECTIONS_MAX: usize = 2048;
 /// Default segment size.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::{ConfigScope, Metadata};
+use tenfour_node::config::CLIENT_CONNECTIONS_MAX;
 use tenfour_node::{
     DiskConfig, GarbageCollector, GcConfig, Node, NodeConfig, Repair, RepairConfig, Scrub,
     ScrubConfig, StartError, wait_for_any_disk,
@@ -34,12 +35,22 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 
 /// File descriptors needed per disk: 64 for segments, 64 for index files, and a few for journals
 /// and other files.
-pub const DESCRIPTORS_PER_DISK: usize = 150;
+const DESCRIPTORS_PER_DISK: usize = 150;
+/// File descriptors needed per `client_listen` address, which can have both a `tcp` and a `verbs`
+/// listener.
+const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * CLIENT_CONNECTIONS_MAX;
 /// How often a node that is not serving checks whether it was marked out or returned to service.
 const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that is still opening its disks after this long starts sending heartbeats. Because of the
 /// delay, a crash-looping node sends no heartbeats, and is therefore marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
+
+/// Returns the number of file descriptors that a node needs for its disks, and for the clients of
+/// direct reads.
+pub fn required_descriptors(file: &NodeFile) -> usize {
+    file.disks.len() * DESCRIPTORS_PER_DISK
+        + file.client_listen.len() * DESCRIPTORS_PER_CLIENT_ADDRESS
+}
 
 /// Runs the node until shutdown or a fatal error.
 ///
@@ -65,7 +76,7 @@ async fn run_node(
     logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&config_path);
     file.cluster.apply_to_process();
-    raise_descriptor_limit(file.disks.len() * DESCRIPTORS_PER_DISK);
+    raise_descriptor_limit(required_descriptors(&file));
     let id = NodeId(file.id);
     let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
     let connect = async || {

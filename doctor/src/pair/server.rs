@@ -131,7 +131,7 @@ async fn open_test_ports(
 ) -> (Vec<TestPort>, Vec<TcpListener>) {
     let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
     for role in &host_config.roles {
-        for endpoint in role.endpoints.iter().filter(|endpoint| endpoint.is_tcp) {
+        for endpoint in role.all_endpoints().filter(|endpoint| endpoint.is_tcp) {
             let listen_address = match &endpoint.address {
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
                 _ => SocketAddr::new(local_ip, endpoint.port()),

@@ -7,7 +7,7 @@
 
 use super::session::wait_for_stop;
 use crate::StartError;
-use crate::config::NodeConfig;
+use crate::config::{CLIENT_CONNECTIONS_MAX, NodeConfig};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,8 +26,6 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of client connections per listener.
-const CONNECTIONS_MAX: usize = 2048;
 /// Maximum number of connections with one ticket: the current connection and its replacement.
 const CONNECTIONS_PER_SESSION_MAX: usize = 2;
 /// Maximum number of chunks that are held in memory for one client. This limits the memory that a
@@ -157,7 +155,7 @@ impl Clients {
                 Some(_) = connections.join_next() => continue,
                 () = wait_for_stop(&mut stop_receiver) => break,
             };
-            if connections.len() < CONNECTIONS_MAX {
+            if connections.len() < CLIENT_CONNECTIONS_MAX {
                 connections.spawn(self.clone().serve(incoming));
             }
         }
