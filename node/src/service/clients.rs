@@ -21,7 +21,7 @@ use tenfour_rdma::{
 use tenfour_types::direct::{Admission, ClientAccess, DC_WRITE_TIMEOUT, Ticket};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
-use tenfour_types::{NodeId, Wire};
+use tenfour_types::{NodeId, Scaled, Wire, WireEncryption};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -76,6 +76,9 @@ impl Clients {
         };
         let domain_config = |providers, pool_bytes| DomainConfig {
             tunables: config.tunables.clone(),
+            // Only unencrypted sessions read directly. The cluster's `wire_encryption` does not
+            // apply to clients.
+            encryption: WireEncryption::Never,
             ..DomainConfig::with_providers(
                 providers,
                 &format!("node-{}-clients", config.node.0),
@@ -131,7 +134,7 @@ impl Clients {
                 notified.await;
             }
         };
-        timeout(REGISTRATION_WAIT, registration).await.ok()
+        timeout(REGISTRATION_WAIT.scaled(), registration).await.ok()
     }
 
     fn find_registered(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
