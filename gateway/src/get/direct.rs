@@ -23,7 +23,8 @@ use tenfour_ops::counters::increment;
 use tenfour_ops::direct::ClientRoute;
 use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
 use tenfour_types::direct::{
-    Chunk, ClientAccess, DC_WRITE_TIMEOUT, Delivery, Destination, DigestKind, READY_LEASE,
+    Chunk, ClientAccess, DC_WRITE_TIMEOUT, Delivery, DeliveryError, Destination, DigestKind,
+    READY_LEASE,
 };
 use tenfour_types::level::DIRECT_READS_LEVEL;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
@@ -334,7 +335,8 @@ async fn deliver_until_stalled(
 }
 
 /// Has a node read a chunk, and lets it write only if it was ready in time. A slow disk therefore
-/// cannot cause a late write. If the node then fails to report, waits until it may no longer write.
+/// cannot cause a late write. If the write then fails or is not reported, waits until none of its
+/// packets can still arrive.
 async fn deliver_in_two_phases(
     (index, link, delivery): Order<'_>,
     hedge_delay: Duration,
@@ -351,8 +353,9 @@ async fn deliver_in_two_phases(
     link.order_delivery(to_message, &inbox, index).ok()?;
     match timeout_at(lease_end, next_response()).await.ok()??.result {
         Ok(digest) => return Some((index, digest)),
-        Err(NodeError::Disconnected) => sleep_until(lease_end).await,
-        Err(_) => {}
+        // The node never started the write.
+        Err(NodeError::NotDelivered(DeliveryError::Expired)) => {}
+        Err(_) => sleep_until(lease_end).await,
     }
     None
 }

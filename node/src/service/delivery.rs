@@ -8,7 +8,7 @@ use crate::store::{FetchRange, FetchedBlocks, ReadOptions, ShardKey, fetch_buffe
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use tenfour_erasure::geometry::whole_blocks;
 use tenfour_erasure::{crc64, crc64_of_blocks};
@@ -189,7 +189,15 @@ impl Deliveries {
             lid: memory.lid,
         };
         let queue_pair = domain.connect_dc_target(&target).await.map_err(|error| {
-            tracing::debug!(%error, "failed to reach a client's DC target");
+            // Warn once: this is the only sign that the node's device lacks DC transport.
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    %error,
+                    "failed to connect to a client's DC target; the gateway will send the data"
+                );
+            });
+            tracing::debug!(%error, "failed to connect to a client's DC target");
             DeliveryError::NotConnected
         })?;
         Ok((

@@ -4,6 +4,7 @@ use super::outgoing::DeliverError;
 use crate::direct::{byte_range, for_each_stripe, missing_runs};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use tenfour_ops::transfer::{BodyStream, DirectStripe};
 use tenfour_types::direct::{Chunk, DcMemory, Destination, DigestKind};
@@ -35,6 +36,9 @@ impl PortWindows {
 
 /// Asks the nodes to write a body to `memory`, which must be large enough. For each range that no
 /// node delivered, calls `write_range` with the range's data stream, offset and length.
+///
+/// If all nodes of a stripe fail, they probably cannot reach the client, and the gateway sends the
+/// rest of the body. Otherwise every further stripe would wait for its nodes' leases to expire.
 pub(super) async fn read_to_dc_target<F>(
     body: &mut dyn BodyStream,
     memory: DcMemory,
@@ -44,14 +48,19 @@ pub(super) async fn read_to_dc_target<F>(
 where
     F: Future<Output = Result<(), DeliverError>>,
 {
-    let write_range = &write_range;
+    let (write_range, have_nodes_failed) = (&write_range, &AtomicBool::new(false));
     let transfer = |stripe: Box<dyn DirectStripe>| async move {
+        let uses_nodes = !have_nodes_failed.load(Ordering::Relaxed);
         let to_destination = |chunk: &Chunk| {
             let address = memory.address.checked_add(chunk.offset)?;
-            Some(Destination::DcTarget(DcMemory { address, ..memory }))
+            (uses_nodes && chunk.node.is_some())
+                .then_some(Destination::DcTarget(DcMemory { address, ..memory }))
         };
         let destinations: Vec<_> = stripe.chunks().iter().map(to_destination).collect();
         let digests = stripe.deliver(&destinations, DigestKind::Crc64).await;
+        if destinations.iter().any(Option::is_some) && digests.iter().all(Option::is_none) {
+            have_nodes_failed.store(true, Ordering::Relaxed);
+        }
         for run in missing_runs(&digests) {
             let range = byte_range(&stripe.chunks()[run]);
             let (offset, bytes) = (range.start, range.end - range.start);

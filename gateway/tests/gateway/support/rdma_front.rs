@@ -149,6 +149,19 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
+/// Repeats `attempt` until it returns true. Use it for outcomes that a timeout may prevent on a
+/// loaded machine, such as a direct read in which the gateway sends no chunk.
+pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bool) {
+    let start_time = Instant::now();
+    while !attempt().await {
+        assert!(
+            start_time.elapsed() < scaled(Duration::from_secs(60)),
+            "no attempt in 60 s had this outcome: {description}"
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// A client that speaks the wire protocol directly.
 pub struct RawClient {
     pub domain: Domain,

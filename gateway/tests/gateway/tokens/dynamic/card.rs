@@ -228,8 +228,11 @@ mod direct {
     use super::*;
     use crate::support::front::bind_http;
     use crate::support::harness::{Cluster, put};
+    use crate::support::rdma_front::retry_until;
     use std::sync::atomic::AtomicU64;
+    use std::time::Instant;
     use tenfour_node::disk::Faults;
+    use tenfour_types::direct::{DC_WRITE_TIMEOUT, READY_LEASE};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
@@ -255,12 +258,12 @@ mod direct {
         let content = pattern(1, (5 << 20) + 999);
         put(&gateway, "object", content.clone()).await.unwrap();
         let client = Client::with_memory(&vec![0; content.len() + 5]);
-        let read_and_compare = async || {
+        let read = async |token: &str| {
             let request = TestRequest::new("GET", "/bucket/object", ("root", "secret"));
-            let response = request
-                .header(TOKEN_HEADER, &client.token)
-                .send(address)
-                .await;
+            request.header(TOKEN_HEADER, token).send(address).await
+        };
+        let read_and_compare = async || {
+            let response = read(&client.token).await;
             assert_served_over_rdma(&response, "200", content.len());
             assert!(client.read_memory() == [&content[..], &[0; 5]].concat());
         };
@@ -272,17 +275,34 @@ mod direct {
         };
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as usize;
 
-        read_and_compare().await;
-        assert_eq!(count(&gateway.counters().direct_bytes), content.len());
+        retry_until("nodes deliver the whole object", async || {
+            let bytes_before = count(&gateway.counters().direct_bytes);
+            read_and_compare().await;
+            clear_memory();
+            count(&gateway.counters().direct_bytes) - bytes_before == content.len()
+        })
+        .await;
 
-        clear_memory();
+        let wrong_rkey_token = client.token_with_field(2, "0badc0de");
+        retry_until("the gateway waits out a failed write's lease", async || {
+            let started_at = Instant::now();
+            let response = read(&wrong_rkey_token).await;
+            assert_eq!(outcome(&response).1, "RDMATransferFailed");
+            started_at.elapsed() > READY_LEASE + DC_WRITE_TIMEOUT
+        })
+        .await;
+
         cluster.disks[&0].set_faults(Faults {
             read_delay: READ_DELAY,
             ..Faults::default()
         });
-        read_and_compare().await;
-        clear_memory();
-        assert!(count(&gateway.counters().direct_failures) > 0);
+        retry_until("the gateway gives up on the slow node", async || {
+            let failures_before = count(&gateway.counters().direct_failures);
+            read_and_compare().await;
+            clear_memory();
+            count(&gateway.counters().direct_failures) > failures_before
+        })
+        .await;
         tokio::time::sleep(READ_DELAY).await;
         assert!(client.read_memory().iter().all(|byte| *byte == 0));
         client.stop();
