@@ -31,6 +31,8 @@ const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
 /// Delay after which one read in five is cancelled.
 const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// On a loaded machine, even healthy nodes can be late, and the gateway then sends the data.
+const FIRST_READ_ATTEMPTS: u64 = 6;
 
 pub struct DirectReader {
     client: Client,
@@ -52,8 +54,8 @@ pub struct DirectReport {
 }
 
 impl DirectReader {
-    /// Connects to a gateway's native endpoint and stores the objects. Fails unless a first read is
-    /// direct.
+    /// Connects to a gateway's native endpoint and stores the objects. Fails unless one of the
+    /// first reads is direct.
     pub async fn prepare(endpoint: &str, seed: u64) -> Result<Self> {
         let mut config = ClientConfig::new(KEYS.0, KEYS.1);
         config.endpoints = vec![endpoint.parse()?];
@@ -73,16 +75,21 @@ impl DirectReader {
                 .put_object(BUCKET, &key, &body.freeze(), &options)
                 .await?;
         }
-        let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
-        let served = client
-            .get_object(BUCKET, "0", buffer, &options)
-            .await
-            .1?
-            .served;
-        ensure!(
-            served.fabric == "direct",
-            "a read through {endpoint} from a healthy cluster was not direct: {served:?}"
-        );
+        for attempt in 0_u64.. {
+            let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
+            // Alternate between the objects, because the gateway caches one that it sends twice.
+            let key = (attempt % OBJECT_COUNT).to_string();
+            let (_, result) = client.get_object(BUCKET, &key, buffer, &options).await;
+            let served = result?.served;
+            if served.fabric == "direct" {
+                break;
+            }
+            ensure!(
+                attempt + 1 < FIRST_READ_ATTEMPTS,
+                "no read through {endpoint} from a healthy cluster was direct: {served:?}"
+            );
+            sleep(Duration::from_secs(1)).await;
+        }
         let mut buffers = VecDeque::new();
         for _ in 0..BUFFER_COUNT {
             let mut buffer = client.buffer(BUFFER_BYTES).await?;

@@ -7,6 +7,7 @@ usage: check_direct.py --tenfour PROGRAM [--native LIBRARY] [--verbs ADDRESS] [-
 import argparse
 import os
 import sys
+import time
 
 import harness
 import numpy as np
@@ -16,12 +17,21 @@ BUCKET = "direct"
 WEIGHTS = np.random.default_rng(45).random(1_500_000)
 
 
+def read_directly(client, array, **options):
+    """Reads the weights. Retries if the gateway sent them, which it does when a loaded machine makes the nodes late."""
+    for _ in range(20):
+        read = client.get_object_into(BUCKET, "weights", array, **options)
+        if read.fabric == "direct":
+            return read
+        time.sleep(0.5)
+    raise AssertionError(f"no read was direct: {read}")
+
+
 @check
 def nodes_write_into_an_array(clients):
     for transport, client in clients.items():
         array = np.zeros_like(WEIGHTS)
-        read = client.get_object_into(BUCKET, "weights", array)
-        assert (read.transport, read.fabric) == (transport, "direct"), read
+        assert read_directly(client, array).transport == transport
         assert np.array_equal(array, WEIGHTS)
 
 
@@ -29,8 +39,7 @@ def nodes_write_into_an_array(clients):
 def a_range_fills_only_its_part_of_an_array(clients):
     for client in clients.values():
         array = np.full(400_000, -1.0)
-        read = client.get_object_into(BUCKET, "weights", array[7:], start=8 * 11, stop=8 * 300_011)
-        assert read.fabric == "direct", read
+        read_directly(client, array[7:], start=8 * 11, stop=8 * 300_011)
         assert np.array_equal(array[7:300_007], WEIGHTS[11:300_011])
         assert (array[:7] == -1).all() and (array[300_007:] == -1).all()
 

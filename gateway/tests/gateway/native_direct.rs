@@ -1,8 +1,11 @@
 //! Tests direct reads with the SDK, against an in-process gateway, nodes and metadata replica.
+//!
+//! On a loaded machine, a slow connection attempt or delivery makes the gateway send a chunk. The
+//! gateway here therefore does not hedge by default, and reads with exact counts are retried.
 
 use crate::native_cluster::buffer_with;
 use crate::support::harness::{Cluster, pattern, put};
-use crate::support::rdma_front::{self, RdmaTestServer, eventually, scaled};
+use crate::support::rdma_front::{self, RdmaTestServer, eventually, retry_until, scaled};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_client::native::{
@@ -51,6 +54,7 @@ impl Fixture {
         rdma_front::scale_timeouts();
         let cluster = Cluster::start_configured(node_count, listen_for_clients).await;
         let mut config = cluster.gateway_config();
+        config.min_hedge_delay = Duration::from_secs(20);
         configure(&mut config);
         let gateway = cluster.gateway_with(config).await;
         let server = RdmaTestServer::for_gateway(gateway.clone()).await;
@@ -102,16 +106,50 @@ impl Fixture {
         self.read(client, key, 0, OBJECT_BYTES).await.1
     }
 
+    /// Returns whether the gateway chooses a direct read for the whole object, regardless of who
+    /// then sends the chunks.
+    async fn starts_direct_read(&self, client: &Client, key: &str) -> bool {
+        let direct_reads = &self.gateway.counters().direct_reads;
+        let count_before = count(direct_reads);
+        self.read(client, key, 0, OBJECT_BYTES).await;
+        count(direct_reads) > count_before
+    }
+
+    /// Returns the bytes that nodes have written to clients, and those that have passed through
+    /// the gateway.
+    fn traffic(&self) -> (usize, usize) {
+        let counters = self.gateway.counters();
+        let fetched_bytes = &counters.traffic.get(Provider::Shm).fetched_bytes;
+        (count(&counters.direct_bytes), count(fetched_bytes))
+    }
+
+    /// Reads a range until nodes deliver exactly its bytes, and none passes through the gateway.
+    async fn read_from_nodes(&self, client: &Client, start: usize, end: usize) {
+        retry_until("nodes deliver the whole range", async || {
+            let (direct_bytes, gateway_bytes) = self.traffic();
+            let (_, is_direct) = self.read(client, "object", start, end).await;
+            is_direct && self.traffic() == (direct_bytes + end - start, gateway_bytes)
+        })
+        .await;
+    }
+
     /// Returns the node that holds the object's first bytes.
     async fn first_node(&self) -> u32 {
         let client = self.client(Provider::Shm).await;
         let read_counts = || self.cluster.disks.values().map(FaultyDisk::read_count);
-        let counts_before: Vec<u64> = read_counts().collect();
-        self.read(&client, "object", 0, MIB).await;
-        let position = read_counts()
-            .zip(counts_before)
-            .position(|(now, before)| now > before);
-        position.unwrap() as u32
+        let mut reading_nodes: Vec<u32> = Vec::new();
+        retry_until("only one node reads from its disk", async || {
+            let counts_before: Vec<u64> = read_counts().collect();
+            self.read(&client, "object", 0, MIB).await;
+            reading_nodes = (0..)
+                .zip(read_counts().zip(counts_before))
+                .filter(|(_, (now, before))| now > before)
+                .map(|(node, _)| node)
+                .collect();
+            reading_nodes.len() == 1
+        })
+        .await;
+        reading_nodes[0]
     }
 
     fn set_read_delay(&self, node: u32, read_delay: Duration) {
@@ -131,7 +169,7 @@ fn count(counter: &AtomicU64) -> usize {
 }
 
 async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) {
-    let (client, counters) = (fixture.client(provider).await, fixture.gateway.counters());
+    let client = fixture.client(provider).await;
     for (start, end) in [
         (0, OBJECT_BYTES),
         (0, MIB),
@@ -139,26 +177,27 @@ async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) 
         (9 * MIB + 777, 11 * MIB + 3),
         (OBJECT_BYTES - MIB, OBJECT_BYTES),
     ] {
-        let bytes_before = count(&counters.direct_bytes);
-        assert!(fixture.read(&client, "object", start, end).await.1);
-        assert_eq!(count(&counters.direct_bytes) - bytes_before, end - start);
+        fixture.read_from_nodes(&client, start, end).await;
     }
-    assert_eq!(count(&counters.traffic.get(Provider::Shm).fetched_bytes), 0);
 }
 
 /// A disk responds long after the gateway has given up on it, and the call has returned.
 async fn assert_late_node_cannot_write(fixture: &Fixture, provider: Provider) {
     let (client, late_node) = (fixture.client(provider).await, fixture.first_node().await);
     let read_delay = scaled(Duration::from_millis(1500));
-    assert!(fixture.is_direct(&client, "object").await);
-    let failures_before = count(&fixture.gateway.counters().direct_failures);
-    fixture.set_read_delay(late_node, read_delay);
-    let (mut buffer, _) = fixture.read(&client, "object", 0, 2 * MIB).await;
-    buffer.fill(MARKER);
-    fixture.set_read_delay(late_node, Duration::ZERO);
-    sleep(2 * read_delay).await;
-    assert!(is_marked(&buffer));
-    assert!(count(&fixture.gateway.counters().direct_failures) > failures_before);
+    let failures = &fixture.gateway.counters().direct_failures;
+    retry_until("the gateway gives up on the late node", async || {
+        fixture.read_from_nodes(&client, 0, 2 * MIB).await;
+        let failures_before = count(failures);
+        fixture.set_read_delay(late_node, read_delay);
+        let (mut buffer, _) = fixture.read(&client, "object", 0, 2 * MIB).await;
+        buffer.fill(MARKER);
+        fixture.set_read_delay(late_node, Duration::ZERO);
+        sleep(2 * read_delay).await;
+        assert!(is_marked(&buffer));
+        count(failures) > failures_before
+    })
+    .await;
 }
 
 fn hedge_early(config: &mut GatewayConfig) {
@@ -182,7 +221,6 @@ async fn nodes_deliver_exactly_the_requested_bytes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_deliver_the_version_of_an_open_object() {
     let fixture = Fixture::start(3, |_| {}).await;
-    let direct_bytes = || count(&fixture.gateway.counters().direct_bytes);
     let mut handles = Vec::new();
     for provider in [Provider::Shm, Provider::Tcp] {
         let (client, options) = (fixture.client(provider).await, OpenOptions::default());
@@ -193,11 +231,15 @@ async fn nodes_deliver_the_version_of_an_open_object() {
     put(&fixture.gateway, "object", replacement).await.unwrap();
 
     for (client, handle) in handles {
-        let (bytes_before, buffer) = (direct_bytes(), client.buffer(12 * MIB).await.unwrap());
-        let (buffer, result) = handle.read_into(777, buffer).await;
-        assert_eq!(result.unwrap(), 12 * MIB);
-        assert!(buffer.unwrap()[..] == fixture.content[777..][..12 * MIB]);
-        assert_eq!(direct_bytes() - bytes_before, 12 * MIB);
+        retry_until("nodes deliver the whole range", async || {
+            let (direct_bytes, gateway_bytes) = fixture.traffic();
+            let buffer = client.buffer(12 * MIB).await.unwrap();
+            let (buffer, result) = handle.read_into(777, buffer).await;
+            assert_eq!(result.unwrap(), 12 * MIB);
+            assert!(buffer.unwrap()[..] == fixture.content[777..][..12 * MIB]);
+            fixture.traffic() == (direct_bytes + 12 * MIB, gateway_bytes)
+        })
+        .await;
     }
 }
 
@@ -229,7 +271,10 @@ async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cach
                 .await;
         }
         assert!(!fixture.read(&client, "object", 0, MIB).await.1);
-        assert_eq!(fixture.is_direct(&client, "object").await, is_direct);
+        assert_eq!(
+            fixture.starts_direct_read(&client, "object").await,
+            is_direct
+        );
     }
 }
 
@@ -246,14 +291,19 @@ async fn encrypted_objects_pass_through_the_gateway() {
     };
     fixture.put("encrypted", &options).await;
     let client = fixture.client(Provider::Shm).await;
-    assert!(!fixture.is_direct(&client, "encrypted").await);
-    assert!(fixture.is_direct(&client, "object").await);
+    assert!(!fixture.starts_direct_read(&client, "encrypted").await);
+    assert!(fixture.starts_direct_read(&client, "object").await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_sends_the_chunks_of_damaged_and_dead_nodes() {
     let mut fixture = Fixture::start(14, |_| {}).await;
-    let node = fixture.first_node().await;
+    let (client, node) = (
+        fixture.client(Provider::Tcp).await,
+        fixture.first_node().await,
+    );
+    fixture.read_from_nodes(&client, 0, OBJECT_BYTES).await;
+    let fallback_bytes_before = count(&fixture.gateway.counters().direct_fallback_bytes);
     let disk = &fixture.cluster.disks[&node];
     for name in disk.file_names().iter().filter(|name| name.contains("seg")) {
         disk.corrupt(name, |bytes| {
@@ -261,13 +311,12 @@ async fn gateway_sends_the_chunks_of_damaged_and_dead_nodes() {
             bytes.for_each(|byte| *byte ^= 0x40);
         });
     }
-    let client = fixture.client(Provider::Tcp).await;
     assert!(fixture.is_direct(&client, "object").await);
     let store = fixture.cluster.nodes[&node].disk(DiskId(node)).unwrap();
     assert!(!store.damaged_keys().is_empty());
     drop(store);
     let fallback_bytes = count(&fixture.gateway.counters().direct_fallback_bytes);
-    assert!((MIB..=3 * MIB).contains(&fallback_bytes));
+    assert!((MIB..=3 * MIB).contains(&(fallback_bytes - fallback_bytes_before)));
 
     fixture.cluster.stop_node(node).await;
     assert!(fixture.is_direct(&client, "object").await);
@@ -289,7 +338,7 @@ async fn late_node_cannot_write_after_the_call_has_returned() {
 async fn late_node_cannot_write_after_the_call_was_cancelled() {
     let fixture = Fixture::start(3, hedge_early).await;
     let client = fixture.client(Provider::Shm).await;
-    assert!(fixture.is_direct(&client, "object").await);
+    fixture.read_from_nodes(&client, 0, MIB).await;
     let (pool_bytes, read_delay) = (client.free_bytes(), Duration::from_millis(1500));
     fixture.set_read_delay(fixture.first_node().await, read_delay);
     let (buffer, options) = (
@@ -355,6 +404,7 @@ mod verbs {
         assert_nodes_deliver_all_ranges(&fixture, Provider::Verbs).await;
 
         let (client, options) = (fixture.client(Provider::Verbs).await, GetOptions::default());
+        fixture.read_from_nodes(&client, 0, OBJECT_BYTES).await;
         let memory = client.adopt_bytes(vec![0; OBJECT_BYTES].into_boxed_slice());
         let (memory, result) = client
             .get_object("bucket", "object", memory, &options)
