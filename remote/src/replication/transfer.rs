@@ -88,7 +88,17 @@ impl Transfer<'_> {
         Claim::check_available(self.source, task)?;
         let mut previous_id = None;
         if !self.target.keeps_identity() {
-            self.check_order().await?;
+            if self.has_newer_replica().await? {
+                return match original {
+                    // Below a newer version, a marker changes nothing that a read returns.
+                    Original::Marker { .. } => Ok(None),
+                    Original::Object { .. } => Err(Failure::Permanent(
+                        "the destination already has a newer version of the key, which this one \
+                         would replace as the current version"
+                            .to_owned(),
+                    )),
+                };
+            }
             let newest_version = self.target.newest_version(self.key()).await?;
             let is_marker = matches!(original, Original::Marker { .. });
             if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
@@ -221,21 +231,13 @@ impl Transfer<'_> {
         Err(id_conflict())
     }
 
-    /// Fails if a store that orders versions by arrival already has a newer version of the key.
-    async fn check_order(&self) -> Result<(), Failure> {
-        if let Some(newer_id) = &self.view.newer_replica_id
-            && !matches!(
-                self.target.look_up(self.key(), newer_id).await?,
-                Lookup::Missing
-            )
-        {
-            return Err(Failure::Permanent(
-                "the destination already has a newer version of the key, which this one would \
-                 replace as the current version"
-                    .to_owned(),
-            ));
-        }
-        Ok(())
+    /// Whether a store that orders versions by arrival already has a newer version of the key.
+    async fn has_newer_replica(&self) -> Result<bool, Failure> {
+        let Some(newer_id) = &self.view.newer_replica_id else {
+            return Ok(false);
+        };
+        let lookup = self.target.look_up(self.key(), newer_id).await?;
+        Ok(!matches!(lookup, Lookup::Missing))
     }
 
     /// Creates the replica, and returns the version id of the response.

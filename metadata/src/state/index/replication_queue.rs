@@ -27,7 +27,7 @@ enum RowKind {
     /// (`Task::since_ms`, object key, version) → object key, for each pending task.
     ByAge = 3,
     /// (object key, version) → the destination's version id, if the destination assigns its own
-    /// ids.
+    /// ids. An object's newest version sorts first.
     ReplicaId = 4,
 }
 
@@ -72,6 +72,15 @@ impl<'a> TaskId<'a> {
 
     fn row_key(self, kind: RowKind) -> Vec<u8> {
         self.append_to_prefix(kind.bucket_prefix(self.bucket))
+    }
+
+    fn replica_id_row_key(self) -> Vec<u8> {
+        let prefix = RowKind::ReplicaId.key_prefix(self.bucket, self.key);
+        let mut row_key = self.row_key(RowKind::ReplicaId);
+        for byte in row_key.iter_mut().skip(prefix.len()) {
+            *byte = !*byte;
+        }
+        row_key
     }
 
     fn age_row_key(self, since_ms: u64) -> Vec<u8> {
@@ -165,7 +174,7 @@ pub(super) fn replica_id(
     table: &dyn Table,
     task_id: TaskId<'_>,
 ) -> Result<Option<String>, TableError> {
-    rows::get(table, Space::State, &task_id.row_key(RowKind::ReplicaId))
+    rows::get(table, Space::State, &task_id.replica_id_row_key())
 }
 
 pub(super) fn set_replica_id(
@@ -173,7 +182,7 @@ pub(super) fn set_replica_id(
     task_id: TaskId<'_>,
     new_id: Option<&String>,
 ) -> Result<(), TableError> {
-    let row_key = task_id.row_key(RowKind::ReplicaId);
+    let row_key = task_id.replica_id_row_key();
     match new_id {
         Some(new_id) => rows::put(table, Space::State, row_key, new_id)?,
         // Remove the row only if it exists. Otherwise every version that keeps its id at the
@@ -304,8 +313,9 @@ pub(super) fn list_tasks(
     for (_, task) in listed_tasks {
         let task_id = TaskId::for_task(bucket, &task);
         let prefix = RowKind::ReplicaId.key_prefix(bucket, task_id.key);
-        let replica_id_row_key = task_id.row_key(RowKind::ReplicaId);
-        let newer_replica = rows_after(table, &prefix, Some(&replica_id_row_key), 1)?.pop();
+        let newer_replica = rows_after::<String>(table, &prefix, None, 1)?
+            .pop()
+            .filter(|(row_key, _)| *row_key < task_id.replica_id_row_key());
         tasks.push(TaskView {
             replica_id: replica_id(table, task_id)?,
             newer_replica_id: newer_replica.map(|(_, id)| id),

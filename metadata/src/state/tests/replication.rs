@@ -225,6 +225,34 @@ fn failed_version_is_counted_until_it_is_retried_or_deleted() {
 }
 
 #[test]
+fn task_names_the_newest_replica_of_a_newer_version() {
+    let mut replica = Replica::new();
+    for _ in 0..3 {
+        put(&mut replica, "a", Some(Pending));
+    }
+    let first_tasks = pending_tasks(&replica);
+    for (task, replica_id) in first_tasks.iter().zip(["oldest", "middle", "newest"]) {
+        // The second completion is outdated, and so queues the version again.
+        for _ in 0..2 {
+            complete(&mut replica, task, replica_id);
+        }
+    }
+    let views = tasks(&replica, TaskState::Pending);
+    let ids: Vec<_> = views
+        .iter()
+        .map(|view| (view.replica_id.as_deref(), view.newer_replica_id.as_deref()))
+        .collect();
+    assert_eq!(
+        ids,
+        [
+            (Some("oldest"), Some("newest")),
+            (Some("middle"), Some("newest")),
+            (Some("newest"), None)
+        ]
+    );
+}
+
+#[test]
 fn only_one_of_two_gateways_claims_a_task() {
     let mut replica = Replica::new();
     put(&mut replica, "a", Some(Pending));

@@ -165,7 +165,8 @@ pub struct TaskView {
     pub task: Task,
     /// The destination's id for this version.
     pub replica_id: Option<String>,
-    /// The destination's id for the next newer version of the key that has been replicated.
+    /// The destination's id for the key's newest replicated version, if that is newer than this
+    /// one.
     pub newer_replica_id: Option<String>,
 }
 
