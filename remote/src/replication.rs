@@ -6,6 +6,7 @@
 //! a gateway may be killed at any point. The `transfer` module explains why sending a task again
 //! creates no duplicate.
 
+mod adoption;
 mod attributes;
 mod claim;
 mod destination;

@@ -13,6 +13,8 @@ use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
 use tenfour_ops::replication::{Destination, DestinationCheck};
 use tenfour_types::xml::element_text;
 
+pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
+
 /// A destination bucket that had versioning enabled when it was opened.
 pub(super) struct Target {
     client: Arc<RemoteClient>,
@@ -71,11 +73,16 @@ impl Target {
             .request(Method::HEAD, key)
             .query("versionId", version_id);
         let response = request.send_unchecked().await?;
+        // Some stores report a delete marker as 404 instead of 405.
+        let is_marker = response.header("x-amz-delete-marker") == Some("true")
+            && response
+                .header(VERSION_ID_HEADER)
+                .is_none_or(|id| id == version_id);
         match response.status {
             200 => Ok(Lookup::Object(Box::new(response))),
+            status if status == 405 || (status == 404 && is_marker) => Ok(Lookup::Marker),
             // 400 is for an id in the format of an earlier destination.
             400 | 404 => Ok(Lookup::Missing),
-            405 => Ok(Lookup::Marker),
             _ => Err(response.into_error().await),
         }
     }

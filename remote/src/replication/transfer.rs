@@ -2,16 +2,17 @@
 //!
 //! - Another tenfour stores a replica under the original's id, and at most once.
 //! - Any other store assigns its own ids. Before the first attempt, a claim records the id of the
-//!   key's newest version there. If a later attempt finds another id on top, an earlier attempt has
-//!   arrived, and is adopted. The id is then stored with the version, for later changes of its tags
-//!   and locks.
+//!   key's newest version there. If a later attempt finds another version on top, with the same
+//!   content, it adopts that version. The id is then stored with the original, for later changes
+//!   of its tags and locks.
 
+use super::adoption;
 use super::attributes::{self, active_retention};
 use super::claim::{Claim, KeyLock};
-use super::destination::{Lookup, Target};
+use super::destination::{Lookup, Target, VERSION_ID_HEADER};
 use super::failure::Failure;
 use super::source::Source;
-use super::upload::{Upload, VERSION_ID_HEADER};
+use super::upload::Upload;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::replication::{TaskChange, TaskView};
@@ -100,11 +101,9 @@ impl Transfer<'_> {
                 };
             }
             let newest_version = self.target.newest_version(self.key()).await?;
-            let is_marker = matches!(original, Original::Marker { .. });
             if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
                 && attempt.previous_id.as_ref() != Some(&newest.version_id)
-                && (newest.is_marker, newest.size) == (is_marker, task.size)
-                && !self.has_other_data(newest, &original).await?
+                && self.is_replica(newest, &original).await?
                 && self.update_existing(&newest.version_id, &original).await?
             {
                 return Ok(Some(newest.version_id.clone()));
@@ -155,33 +154,17 @@ impl Transfer<'_> {
         }
     }
 
-    /// Whether checksums show that a version at another store is not this one's replica. Another
-    /// version of the same size may have arrived there since the last attempt.
-    async fn has_other_data(
+    /// Whether a version at another store has the content of `original`.
+    async fn is_replica(
         &self,
         candidate: &ListedVersion,
         original: &Original,
     ) -> Result<bool, Failure> {
         let Original::Object { manifest, .. } = original else {
-            return Ok(false);
+            return Ok(candidate.is_marker);
         };
-        if candidate.etag == Some(manifest.etag) || manifest.checksums.is_empty() {
-            return Ok(false);
-        }
-        let request = self
-            .target
-            .request(Method::HEAD, self.key())
-            .query("versionId", &candidate.version_id)
-            .header("x-amz-checksum-mode", "ENABLED");
-        let response = request.send().await?;
-        let checksums = ObjectHead::parse(&response)?.checksums;
-        let has_match = checksums.iter().any(|theirs| {
-            manifest
-                .checksums
-                .iter()
-                .any(|ours| ours.value == theirs.value)
-        });
-        Ok(!checksums.is_empty() && !has_match)
+        let task = &self.view.task;
+        adoption::is_replica(self.source, self.target, task, manifest, candidate).await
     }
 
     async fn read_original(&self) -> Result<Original, Failure> {

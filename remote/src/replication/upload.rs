@@ -2,7 +2,7 @@
 //! preserves its ETag and checksum.
 
 use super::claim::Claim;
-use super::destination::Target;
+use super::destination::{Target, VERSION_ID_HEADER};
 use super::failure::Failure;
 use super::source::Source;
 use crate::client::{Method, RemoteError, Request, Response};
@@ -20,7 +20,6 @@ use tenfour_types::xml::{element_text, has_root};
 use tenfour_types::{Checksum, Manifest, Scaled as _};
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
 /// Maximum number of one version's parts in flight.
 const PARTS_IN_FLIGHT_MAX: usize = 4;
 /// Attempts per part, so that a short outage does not restart a large upload.

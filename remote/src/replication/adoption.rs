@@ -1,0 +1,88 @@
+//! Recognizes the result of an interrupted attempt at a store that assigns its own version ids.
+//! The key's newest version there may instead be the replica of another version that was sent in
+//! the meantime, and adopting that would lose this one.
+
+use super::destination::Target;
+use super::failure::Failure;
+use super::source::Source;
+use crate::client::{ListedVersion, Method, ObjectHead};
+use md5::{Digest as _, Md5};
+use tenfour_metadata_client::api::index::replication::Task;
+use tenfour_ops::headers::USER_METADATA_PREFIX;
+use tenfour_types::{Headers, Manifest};
+
+/// Whether `candidate` has the data and the metadata of the version that `manifest` describes.
+pub(super) async fn is_replica(
+    source: &Source,
+    target: &Target,
+    task: &Task,
+    manifest: &Manifest,
+    candidate: &ListedVersion,
+) -> Result<bool, Failure> {
+    if candidate.is_marker || candidate.size != manifest.size {
+        return Ok(false);
+    }
+    let request = |method| {
+        let request = target.request(method, task.key.as_str());
+        request.query("versionId", &candidate.version_id)
+    };
+    let head_request = request(Method::HEAD).header("x-amz-checksum-mode", "ENABLED");
+    let head_response = head_request.send().await?;
+    let head = ObjectHead::parse(&head_response)?;
+    if !has_metadata(&head.headers, &manifest.headers) {
+        return Ok(false);
+    }
+    let mut checksums = head.checksums.iter();
+    if manifest.size == 0
+        || head.etag == Some(manifest.etag)
+        || checksums.any(|checksum| manifest.checksums.contains(checksum))
+    {
+        return Ok(true);
+    }
+    // ETags differ under encryption, and not every store keeps checksums, so compare the data.
+    let (mut candidate_hash, mut original_hash) = (Md5::new(), Md5::new());
+    let mut response = request(Method::GET).send().await?;
+    while let Some(chunk) = response.next_chunk().await? {
+        candidate_hash.update(chunk);
+    }
+    let (mut object, _permit) = source.read(task, 0, manifest.size).await?;
+    while let Some(chunk) = object.body.next().await {
+        original_hash.update(chunk?);
+    }
+    Ok(candidate_hash.finalize() == original_hash.finalize())
+}
+
+/// Whether `candidate` has the user metadata of `original`. Only values are compared, because
+/// stores rewrite names, and drop entries without a value.
+fn has_metadata(candidate: &Headers, original: &Headers) -> bool {
+    metadata_values(original).all(|value| metadata_values(candidate).any(|other| other == value))
+}
+
+fn metadata_values(headers: &Headers) -> impl Iterator<Item = &str> {
+    headers
+        .0
+        .iter()
+        .filter(|(name, _)| name.starts_with(USER_METADATA_PREFIX))
+        .map(|(_, value)| value.trim())
+        .filter(|value| !value.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_is_compared_by_value() {
+        let headers = |entries: [(&str, &str); 2]| {
+            let to_header = |(name, value): (&str, &str)| {
+                (format!("{USER_METADATA_PREFIX}{name}"), value.to_owned())
+            };
+            Headers(entries.map(to_header).to_vec())
+        };
+        let original = headers([("run_id", "7"), ("note", "")]);
+        let rewritten = headers([("run-id", "7"), ("added", "by the store")]);
+        let other = headers([("run_id", "8"), ("note", "")]);
+        assert!(has_metadata(&rewritten, &original));
+        assert!(!has_metadata(&other, &original));
+    }
+}
