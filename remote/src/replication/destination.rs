@@ -1,7 +1,7 @@
 //! A destination bucket: whether it can receive replicas, and which versions it has.
 
 use crate::client::{
-    ListQuery, ListedVersion, Method, RemoteClient, RemoteError, Request, Response,
+    HeaderMap, ListQuery, ListedVersion, Method, RemoteClient, RemoteError, Request, Response,
 };
 use crate::remotes::Clients;
 use std::sync::Arc;
@@ -40,23 +40,21 @@ impl Target {
         destination: &Destination,
     ) -> Result<Self, RemoteError> {
         let client = clients.get(keys, config, &destination.remote).await?;
-        let request = client.request(Method::GET, &destination.bucket, "");
-        let response = request.query("versioning", "").send().await?;
-        let fingerprint = response.header(FINGERPRINT_HEADER).map(str::to_owned);
-        let strips_leading_slashes = response
-            .header("server")
-            .is_some_and(|name| name.starts_with("MinIO"));
-        if element_text(&response.text().await?, "Status").as_deref() != Some("Enabled") {
-            return Err(RemoteError::Configuration(
-                "the destination bucket must have versioning enabled".to_owned(),
-            ));
-        }
+        let headers = require_versioning(&client, &destination.bucket).await?;
+        let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         Ok(Self {
             client,
             destination: destination.clone(),
-            fingerprint,
-            strips_leading_slashes,
+            fingerprint: header(FINGERPRINT_HEADER).map(str::to_owned),
+            strips_leading_slashes: header("server").is_some_and(|name| name.starts_with("MinIO")),
         })
+    }
+
+    /// Fails if versioning has been suspended since the bucket was opened.
+    pub(super) async fn check_versioning(&self) -> Result<(), RemoteError> {
+        require_versioning(&self.client, &self.destination.bucket)
+            .await
+            .map(drop)
     }
 
     /// Whether replicas keep their version id, time and ETag.
@@ -113,6 +111,19 @@ impl Target {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Fails unless the bucket has versioning enabled. Returns the headers of the response.
+async fn require_versioning(client: &RemoteClient, bucket: &str) -> Result<HeaderMap, RemoteError> {
+    let request = client.request(Method::GET, bucket, "");
+    let response = request.query("versioning", "").send().await?;
+    let headers = response.headers.clone();
+    if element_text(&response.text().await?, "Status").as_deref() != Some("Enabled") {
+        return Err(RemoteError::Configuration(
+            "the destination bucket must have versioning enabled".to_owned(),
+        ));
+    }
+    Ok(headers)
 }
 
 /// Checks destinations for PutBucketReplication.

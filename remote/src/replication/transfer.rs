@@ -26,6 +26,8 @@ use tenfour_ops::transfer::{ReadError, ReadRange};
 use tenfour_ops::{encoded_words, now_ms};
 use tenfour_types::{Attributes, EncryptionKind, Manifest};
 
+const NULL_VERSION_ID: &str = "null";
+
 /// The version that a task is about.
 enum Original {
     Marker {
@@ -119,22 +121,37 @@ impl Transfer<'_> {
             return Ok(known_id);
         }
         let new_id = result?;
-        let replica_id = known_id.filter(|_| self.target.keeps_identity()).or(new_id);
-        match (&original, &replica_id) {
-            // The next attempt adopts the replica.
-            (Original::Object { .. }, None) => {
-                return Err(Failure::Temporary(
-                    "the remote did not return the replica's version id".to_owned(),
-                ));
-            }
-            // Without a checksum, the upload could not carry the locks.
-            (Original::Object { manifest, .. }, Some(id)) if manifest.checksums.is_empty() => {
-                self.update_existing(id, &original).await?;
-            }
-            // A marker may have no id: some stores add none to a key without a current version.
-            _ => {}
+        let replica_id = match new_id {
+            _ if self.target.keeps_identity() => known_id,
+            Some(id) if id != NULL_VERSION_ID => Some(id),
+            _ => self.id_of_unversioned_write(&original).await?,
+        };
+        // Without a checksum, the upload could not carry the locks.
+        if let (Original::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
+            && manifest.checksums.is_empty()
+        {
+            self.update_existing(id, &original).await?;
         }
         Ok(replica_id)
+    }
+
+    /// Returns the replica's id after a write whose response had none. Fails if versioning was
+    /// suspended, because the key's next version would then overwrite this one.
+    async fn id_of_unversioned_write(
+        &self,
+        original: &Original,
+    ) -> Result<Option<String>, Failure> {
+        self.target.check_versioning().await?;
+        // MinIO adds no marker to a key without a current version, and keeps only a null version of
+        // a key that ends with a slash.
+        if matches!(original, Original::Marker { .. }) {
+            return Ok(None);
+        }
+        let response = self.target.request(Method::HEAD, self.key()).send().await?;
+        let id = response
+            .header(VERSION_ID_HEADER)
+            .unwrap_or(NULL_VERSION_ID);
+        Ok(Some(id.to_owned()))
     }
 
     /// Returns the id to look up at another tenfour. The plain id also finds the version from which
@@ -144,7 +161,10 @@ impl Transfer<'_> {
         if !id.is_null() {
             return Ok(id.to_string());
         }
-        match (self.target.look_up(self.key(), "null").await?, original) {
+        match (
+            self.target.look_up(self.key(), NULL_VERSION_ID).await?,
+            original,
+        ) {
             (Lookup::Object(response), Original::Object { manifest, .. })
                 if ObjectHead::parse(&response)?.etag == Some(manifest.etag) =>
             {

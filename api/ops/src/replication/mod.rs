@@ -158,7 +158,8 @@ fn new_scan_id() -> u64 {
 /// and marks the version for replication if a rule selects it. The commit is rejected if `settings`
 /// are stale, so no version escapes a new rule.
 pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Level) -> IndexCommand {
-    if settings.versioning != Versioning::Enabled || level < REMOTES_LEVEL {
+    // Versioning can be suspended under a configuration if both were changed at the same time.
+    if settings.versioning == Versioning::Off || level < REMOTES_LEVEL {
         return command;
     }
     let (key, new_version, manifest) = match &mut command {
@@ -264,12 +265,12 @@ mod tests {
     fn marker_is_queued_if_the_first_matching_rule_includes_it() {
         let config = config(vec![rule("a/keep/", false), rule("a/", true)], None);
         let document = serde_json::to_string(&config).unwrap();
-        let settings = BucketSettings {
-            versioning: Versioning::Enabled,
-            documents: [(DOCUMENT_NAME.to_owned(), document)].into(),
-            ..BucketSettings::default()
-        };
-        let is_queued = |key: &str, precondition| {
+        let is_queued_with = |versioning, key: &str, precondition| {
+            let settings = BucketSettings {
+                versioning,
+                documents: [(DOCUMENT_NAME.to_owned(), document.clone())].into(),
+                ..BucketSettings::default()
+            };
             let command = IndexCommand::DeleteVersion {
                 bucket: BucketId(1),
                 key: ObjectKey::new(key).unwrap(),
@@ -285,6 +286,13 @@ mod tests {
             let command = prepare(command, &settings, Level::NEWEST);
             matches!(command, IndexCommand::AddReplicatedMarker { .. })
         };
+        let is_queued =
+            |key: &str, precondition| is_queued_with(Versioning::Enabled, key, precondition);
+        assert!(is_queued_with(
+            Versioning::Suspended,
+            "a/1",
+            Precondition::None
+        ));
         assert!(is_queued("a/1", Precondition::None));
         assert!(!is_queued("a/keep/1", Precondition::None));
         assert!(!is_queued("b", Precondition::None));
