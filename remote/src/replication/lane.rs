@@ -120,9 +120,16 @@ impl Lane {
         }
         self.report_error().await?;
         let is_first_page = cursor.is_none();
-        let page = metadata
+        let (page, group_config_version) = metadata
             .replication_tasks(self.group, bucket, TaskState::Pending, cursor.clone())
             .await?;
+        // The page may have tasks that were queued for a newer destination, or by newer rules.
+        if group_config_version > config.version {
+            let settings = metadata.refresh_config().await?.bucket_settings(bucket);
+            if ReplicationConfig::for_bucket(&settings).as_ref() != Some(&replication) {
+                return Ok(true);
+            }
+        }
         if is_first_page
             && page.tasks.is_empty()
             && page.next.is_none()

@@ -54,6 +54,12 @@ impl Transfer<'_> {
         let _permit = self.source.shared.transfers.acquire().await;
         let _key_lock = KeyLock::acquire(self.source, &self.view.task)?;
         let (task, revision) = (&self.view.task, self.view.task.revision);
+        // The version was queued under an earlier configuration, or its attributes have changed
+        // since. It must not go to a destination that was never meant to have it.
+        if !self.config.covers_key(self.key()) {
+            let change = TaskChange::Cancel { revision };
+            return self.source.change_task(task, change).await;
+        }
         let change = match self.replicate().await {
             Ok(replica_id) => TaskChange::Complete {
                 revision,

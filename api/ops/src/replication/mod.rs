@@ -47,9 +47,10 @@ pub trait DestinationCheck: Send + Sync {
     async fn check(&self, source: &Bucket, destination: &Destination) -> Result<(), Rejection>;
 }
 
-/// An enabled rule.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rule {
+    /// A disabled rule selects no versions, but those that it has queued are still sent.
+    pub is_disabled: bool,
     pub filter: Filter,
     /// The storage class of replicas; `None` keeps each version's own storage class.
     pub storage_class: Option<String>,
@@ -85,9 +86,9 @@ impl ReplicationConfig {
         previous: Option<&Self>,
     ) -> Self {
         let has_same_selection = |previous: &&Self| {
-            let previous_filters = previous.rules.iter().map(|rule| &rule.filter);
+            let previous_filters = enabled(&previous.rules).map(|rule| &rule.filter);
             previous.destination == destination
-                && previous_filters.eq(rules.iter().map(|rule| &rule.filter))
+                && previous_filters.eq(enabled(&rules).map(|rule| &rule.filter))
         };
         let (scan_id, is_resync) = match previous.filter(has_same_selection) {
             Some(previous) => (previous.scan_id, previous.is_resync),
@@ -137,17 +138,30 @@ impl ReplicationConfig {
         };
         Scan {
             id: self.scan_id,
-            filters: self.rules.iter().map(to_filter).collect(),
+            filters: enabled(&self.rules).map(to_filter).collect(),
         }
     }
 
     /// Returns the rule that replicates a version.
     pub fn rule_for(&self, key: &str, attributes: &Attributes) -> Option<&Rule> {
-        let mut rules = self.rules.iter();
-        rules
+        enabled(&self.rules)
             .find(|rule| rule.filter.matches(key, attributes))
             .filter(|rule| rule.filter.includes(attributes))
     }
+
+    /// Whether `key` has the prefix of any rule, even of a disabled one.
+    pub fn covers_key(&self, key: &str) -> bool {
+        let mut rules = self.rules.iter();
+        rules.any(|rule| key.starts_with(&rule.filter.prefix))
+    }
+
+    pub fn has_enabled_rule(&self) -> bool {
+        enabled(&self.rules).next().is_some()
+    }
+}
+
+fn enabled(rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+    rules.iter().filter(|rule| !rule.is_disabled)
 }
 
 fn new_scan_id() -> u64 {
@@ -301,6 +315,18 @@ mod tests {
             sequence: 1,
         });
         assert!(!is_queued("a/1", lifecycle_precondition));
+    }
+
+    #[test]
+    fn disabled_rule_selects_nothing_but_still_covers_its_keys() {
+        let disabled_rule = Rule {
+            is_disabled: true,
+            ..rule("a/", true)
+        };
+        let config = config(vec![disabled_rule], None);
+        assert_eq!(config.rule_for("a/1", &Attributes::default()), None);
+        assert!(config.scan().filters.is_empty() && !config.has_enabled_rule());
+        assert!(config.covers_key("a/1") && !config.covers_key("b/1"));
     }
 
     #[test]

@@ -151,7 +151,7 @@ fn invalid_argument(message: impl Into<String>) -> Rejection {
 }
 
 /// Validates a configuration, and assigns an id to each rule that has none. Returns the destination
-/// and the enabled rules, highest priority first.
+/// and the rules, highest priority first.
 fn parse_configuration(
     document: &mut ReplicationConfiguration,
 ) -> Result<(Destination, Vec<Rule>), Rejection> {
@@ -187,10 +187,7 @@ fn parse_configuration(
                 "give all rules the same destination bucket",
             ));
         }
-        let rule = parse_rule(input)?;
-        if parse_is_enabled(input.status.as_str())? {
-            rules.push((input.priority, rule));
-        }
+        rules.push((input.priority, parse_rule(input)?));
     }
     rules.sort_by_key(|(priority, _)| Reverse(*priority));
     let destination = parse_destination(&document.role, &bucket_arn)?;
@@ -259,6 +256,7 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
     let storage_class = destination.storage_class.as_ref();
     let encryption = destination.encryption_configuration.as_ref();
     let rule = Rule {
+        is_disabled: !parse_is_enabled(input.status.as_str())?,
         filter,
         storage_class: storage_class.map(|class| class.as_str().to_owned()),
         kms_key_id: encryption.and_then(|encryption| encryption.replica_kms_key_id.clone()),

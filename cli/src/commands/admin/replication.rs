@@ -104,8 +104,14 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
         };
         let (destination, mut result) = (replication.destination.to_string(), state.as_json());
         (result["bucket"], result["destination"]) = (json!(name), json!(destination));
+        result["enabled"] = json!(replication.has_enabled_rule());
         results.push(result);
-        outln!(session, "{name} to {destination}: {}", state.describe());
+        let description = match (replication.has_enabled_rule(), state.is_up_to_date()) {
+            (true, _) => state.describe(),
+            (false, true) => "all rules are disabled".to_owned(),
+            (false, false) => format!("all rules are disabled; {}", state.describe()),
+        };
+        outln!(session, "{name} to {destination}: {description}");
     }
     if results.is_empty() {
         outln!(session, "no bucket has a replication configuration");
@@ -136,7 +142,7 @@ impl<'a> FailurePages<'a> {
         let Some(&group) = self.remaining_groups.last() else {
             return Ok(None);
         };
-        let page = self
+        let (page, _) = self
             .metadata
             .replication_tasks(group, self.bucket, TaskState::Failed, self.cursor.take())
             .await?;

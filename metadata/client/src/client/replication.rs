@@ -26,21 +26,23 @@ impl Metadata {
         }
     }
 
-    /// Returns one page of a bucket's pending or failed tasks in `group`.
+    /// Returns one page of a bucket's pending or failed tasks in `group`, and the config version
+    /// that the group had when it responded.
     pub async fn replication_tasks(
         &self,
         group: MetaGroupId,
         bucket: BucketId,
         state: TaskState,
         after: Option<Vec<u8>>,
-    ) -> Result<TaskPage, MetadataError> {
+    ) -> Result<(TaskPage, ConfigVersion), MetadataError> {
         let query = IndexQuery::ReplicationTasks {
             bucket,
             state,
             after,
         };
-        match self.query(group, query).await?.response {
-            IndexResponse::ReplicationTasks(page) => Ok(page),
+        let response = self.query(group, query).await?;
+        match response.response {
+            IndexResponse::ReplicationTasks(page) => Ok((page, response.config)),
             _ => Err(invalid_response()),
         }
     }

@@ -131,6 +131,12 @@ fn change_task(
             enqueue(txn, object, &mut row, task.since_ms)?;
             ReplicationStatus::Pending
         }
+        TaskChange::Cancel { revision } => {
+            if has_revision(revision) {
+                cancel_task(txn, object, version)?;
+            }
+            return Ok(Ok(IndexDone::Done));
+        }
     };
     new_status.write_to(&mut row.manifest.headers);
     row.put(txn.table, row.row_key(object, is_current))?;
@@ -201,27 +207,34 @@ fn scan_batch(
 fn discard_batch(txn: &mut IndexTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
     let tasks = queue::first_tasks(txn.table, bucket, BATCH_VERSIONS)?;
     for task in &tasks {
-        let object = (bucket, &task.key);
-        let task_id = TaskId::new(bucket, task.key.as_str(), task.version);
-        queue::take_any(txn.table, task_id)?;
-        let version = Some(VersionRef::Id(task.version));
-        let Some(FoundVersion {
-            mut row,
-            is_current,
-        }) = versions::find(txn.table, object, version)?
-        else {
-            continue;
-        };
-        // Keep track of an existing replica, so that a later configuration does not duplicate it.
-        if queue::replica_id(txn.table, task_id)?.is_some() {
-            ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
-        } else {
-            ReplicationStatus::remove_from(&mut row.manifest.headers);
-        }
-        row.put(txn.table, row.row_key(object, is_current))?;
+        cancel_task(txn, (bucket, &task.key), task.version)?;
     }
     if tasks.len() < BATCH_VERSIONS {
         queue::remove_backlog(txn.table, bucket);
     }
     Ok(())
+}
+
+/// Removes a version's task, although the destination may lack the version.
+fn cancel_task(
+    txn: &mut IndexTxn<'_>,
+    object: (BucketId, &ObjectKey),
+    version: VersionId,
+) -> Result<(), TableError> {
+    let task_id = TaskId::new(object.0, object.1.as_str(), version);
+    queue::take_any(txn.table, task_id)?;
+    let Some(FoundVersion {
+        mut row,
+        is_current,
+    }) = versions::find(txn.table, object, Some(VersionRef::Id(version)))?
+    else {
+        return Ok(());
+    };
+    // Keep track of an existing replica, so that a later configuration does not duplicate it.
+    if queue::replica_id(txn.table, task_id)?.is_some() {
+        ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
+    } else {
+        ReplicationStatus::remove_from(&mut row.manifest.headers);
+    }
+    row.put(txn.table, row.row_key(object, is_current))
 }

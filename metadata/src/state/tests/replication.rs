@@ -253,6 +253,25 @@ fn task_names_the_newest_replica_of_a_newer_version() {
 }
 
 #[test]
+fn task_is_cancelled_only_in_its_current_revision() {
+    let mut replica = Replica::new();
+    put(&mut replica, "a", Some(Pending));
+    let cancel = |replica: &mut Replica, task: &Task| {
+        let revision = task.revision;
+        change_task(replica, task, TaskChange::Cancel { revision }).unwrap();
+        (status(replica, "a"), pending_and_failed_counts(replica))
+    };
+    let outdated_task = pending_tasks(&replica).remove(0);
+    set_legal_hold(&mut replica, "a");
+    assert_eq!(
+        cancel(&mut replica, &outdated_task),
+        (Some(Pending), (1, 0))
+    );
+    let task = pending_tasks(&replica).remove(0);
+    assert_eq!(cancel(&mut replica, &task), (None, (0, 0)));
+}
+
+#[test]
 fn only_one_of_two_gateways_claims_a_task() {
     let mut replica = Replica::new();
     put(&mut replica, "a", Some(Pending));

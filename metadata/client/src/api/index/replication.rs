@@ -128,6 +128,8 @@ pub enum TaskChange {
     Fail { revision: u64, error: String },
     /// Makes a failed task pending again.
     Retry,
+    /// Removes a pending task without sending it, unless the version has changed since `revision`.
+    Cancel { revision: u64 },
 }
 
 /// What the next worker must know if a transfer is interrupted.
