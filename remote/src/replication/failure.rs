@@ -64,7 +64,13 @@ impl From<OpError> for Failure {
             OpError::Read(ReadError::NoSuchKey | ReadError::NoSuchVersion) | OpError::NoSuchKey => {
                 Self::Superseded
             }
-            OpError::Key(KeyError::Unavailable(_)) => Self::Temporary(reason),
+            // These concern the gateway or its key service, and so all encrypted versions.
+            OpError::Key(
+                KeyError::Unavailable(_)
+                | KeyError::Denied(_)
+                | KeyError::NoMasterKey
+                | KeyError::WrongMasterKey(_),
+            ) => Self::Temporary(reason),
             OpError::Key(_) | OpError::Read(ReadError::Undecryptable(_)) => Self::Permanent(reason),
             _ => Self::Temporary(reason),
         }
@@ -97,6 +103,15 @@ impl From<IndexRejection> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn misconfigured_gateway_fails_no_encrypted_version() {
+        let is_permanent =
+            |error| matches!(Failure::from(OpError::Key(error)), Failure::Permanent(_));
+        assert!(!is_permanent(KeyError::WrongMasterKey("1".to_owned())));
+        assert!(!is_permanent(KeyError::Denied(String::new())));
+        assert!(is_permanent(KeyError::Damaged));
+    }
 
     #[test]
     fn only_errors_about_the_version_are_permanent() {
