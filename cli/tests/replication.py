@@ -28,6 +28,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 TIMEOUT_S = 150
 BUCKET = "data"
 PART_BYTES = 5 << 20
+BLOCKED_TAG = "blocked=1"
 ODD_KEY = "odd/ä +%&<'?#.txt"
 CUSTOMER_KEY = {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32}
 
@@ -68,12 +69,13 @@ def free_ports(count: int) -> int:
 
 
 class Link:
-    """A TCP proxy between the sites, which can be cut, and can lose the responses to writes that have taken effect."""
+    """A TCP proxy between the sites, which can be cut, block uploads with `BLOCKED_TAG`, and lose the responses to writes that have taken effect."""
 
     def __init__(self, endpoint: str) -> None:
         self.port, self.listener = int(endpoint.rpartition(":")[2]), socket.create_server(("127.0.0.1", 0))
         self.endpoint = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
         self.is_cut, self.loss_rate, self.lost_responses = False, 0.0, 0
+        self.is_blocking, self.blocked_requests = False, 0
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self) -> None:
@@ -86,6 +88,9 @@ class Link:
         def relay(source: socket.socket, sink: socket.socket) -> None:
             with contextlib.suppress(OSError):
                 while (data := source.recv(1 << 18)) and not self.is_cut:
+                    if source is client and self.is_blocking and BLOCKED_TAG.encode() in data:
+                        self.blocked_requests += 1
+                        break
                     if source is client and data.startswith((b"PUT /", b"POST /", b"DELETE /")) and random.random() < self.loss_rate:
                         is_doomed.set()
                     elif source is not client and is_doomed.is_set():
@@ -106,14 +111,22 @@ class Link:
 class Cluster:
     def __init__(self, stack: contextlib.ExitStack, name: str, gateways: int) -> None:
         self.data, port = directory / name, free_ports(gateways)
-        options = f"up --end-with-stdin --segment 8MiB --nodes 3 --gateways {gateways} --s3 127.0.0.1:{port} --console-listen none --sse-c-without-tls"
-        process = stack.enter_context(subprocess.Popen([tenfour, *options.split(), "--data", self.data], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-        assert process.stdin and process.stdout
-        stack.callback(process.communicate, timeout=TIMEOUT_S)
-        assert any(line.startswith(b"tenfour is up") for line in process.stdout), f"{name} did not start"
+        self.options = f"up --end-with-stdin --segment 8MiB --nodes 3 --gateways {gateways} --s3 127.0.0.1:{port} --console-listen none --sse-c-without-tls"
+        self.running = stack.enter_context(contextlib.ExitStack())
+        self.start()
         credentials = tomllib.loads((self.data / "credentials").read_text())
         self.endpoint, self.keys = f"http://127.0.0.1:{port}", (credentials["access_key"], credentials["secret_key"])
         self.s3, self.iam = connect("s3", self.endpoint, self.keys), connect("iam", self.endpoint, self.keys)
+
+    def start(self) -> None:
+        command = [tenfour, *self.options.split(), "--data", str(self.data)]
+        process = self.running.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert process.stdin and process.stdout
+        self.running.callback(process.communicate, timeout=TIMEOUT_S)
+        assert any(line.startswith(b"tenfour is up") for line in process.stdout), f"{self.data.name} did not start"
+
+    def stop(self) -> None:
+        self.running.close()
 
     def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run([tenfour, *line.split(), "--data", self.data], capture_output=True, text=True, timeout=TIMEOUT_S)
@@ -306,6 +319,59 @@ def resync_restores_a_lost_replica(source: Cluster, destination: Any) -> None:
     source.drain()
 
 
+def restored_queue_is_sent_once(source: Cluster, link: Link) -> None:
+    """Restores a backup with two pending versions, of which one has since arrived."""
+    link.is_cut = link.is_blocking = True
+    put(source.s3, "wanted/sent")
+    put(source.s3, "wanted/blocked", Tagging=BLOCKED_TAG)
+    source.json("admin backup-metadata")
+    link.is_cut = False
+    wait_for("one version to arrive", lambda: status_of(source.s3, "wanted/sent") == "COMPLETED")
+    link.is_cut = True
+    source.stop()
+    result = source.attempt("admin restore-metadata --replace")
+    assert result.returncode == 0, result
+    source.start()
+    # A scheduled backup may be newer than the one above, and have only the blocked version.
+    wait_for("the restored queue", lambda: source.queue().get("pending_versions") in (1, 2))
+    link.is_cut = link.is_blocking = False
+    source.drain()
+    assert (status_of(source.s3, "wanted/sent"), status_of(source.s3, "wanted/blocked")) == ("COMPLETED", "COMPLETED")
+
+
+def bodies(s3: Any, key: str) -> list[bytes]:
+    """The data of a key's versions, newest first."""
+    entries = s3.list_object_versions(Bucket=BUCKET, Prefix=key)["Versions"]
+    return [s3.get_object(Bucket=BUCKET, Key=key, VersionId=entry["VersionId"])["Body"].read() for entry in entries]
+
+
+def retry_adopts_no_other_version(source: Cluster, link: Link, store: Any) -> None:
+    """An older version of the same size arrives between two attempts to send a newer one."""
+    replicate(source.s3, "west", Filter={"Prefix": "other/"})
+    old_version = put(source.s3, "order/retried", b"old")
+    replicate(source.s3, "west", Filter={"Prefix": "order/"}, ExistingObjectReplication={"Status": "Disabled"})
+    link.is_blocking = True
+    put(source.s3, "order/retried", b"new", Tagging=BLOCKED_TAG)
+    wait_for("an attempt to send the new version", lambda: link.blocked_requests)
+    replicate(source.s3, "west", Filter={"Prefix": "order/"})
+    wait_for("the old version to arrive", lambda: status_of(source.s3, "order/retried", VersionId=old_version) == "COMPLETED")
+    link.is_blocking = False
+    source.drain()
+    assert bodies(store, "order/retried") == [b"new", b"old"]
+
+
+def resync_keeps_the_current_version(source: Cluster, store: Any) -> None:
+    """The store has expired a key's noncurrent versions."""
+    oldest_version, *_ = [put(source.s3, "order/expired", body) for body in (b"1", b"2", b"3")]
+    source.drain()
+    for entry in store.list_object_versions(Bucket=BUCKET, Prefix="order/expired")["Versions"][1:]:
+        store.delete_object(Bucket=BUCKET, Key="order/expired", VersionId=entry["VersionId"])
+    source.json(f"admin replication resync {BUCKET}")
+    source.drain()
+    assert bodies(store, "order/expired") == [b"3"]
+    assert (status_of(source.s3, "order/expired", VersionId=oldest_version), status_of(source.s3, "order/expired")) == ("FAILED", "COMPLETED")
+
+
 def check_rights(east: Cluster, west: Cluster) -> None:
     user = east.json("admin user add tenant")
     tenant = connect("s3", east.endpoint, (user["access_key"], user["secret_key"]))
@@ -338,6 +404,7 @@ def two_clusters(stack: contextlib.ExitStack) -> None:
     rejects("InvalidRequest", "itself", lambda: replicate(east.s3, "self"))
     replicate(east.s3, "west")
     rejects("InvalidRequest", "two-way", lambda: replicate(west.s3, "east"))
+    rejects("InvalidBucketState", "replication", lambda: east.s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Suspended"}))
     assert east.attempt("remote remove west").returncode == 1
     check_rights(east, west)
 
@@ -378,12 +445,19 @@ def two_clusters(stack: contextlib.ExitStack) -> None:
     west.drain()
     west.s3.delete_bucket_replication(Bucket=BUCKET)
     replicate(east.s3, "west", Filter={"Prefix": "wanted/"})
-    put(east.s3, "wanted/1")
-    east.drain()
+    restored_queue_is_sent_once(east, link)
     assert_same(east.s3, west.s3, True)
     assert east.s3.get_object(Bucket=BUCKET, Key="conflict")["Body"].read() == b"after the failover"
     put(east.s3, "unwanted")
     assert status_of(east.s3, "unwanted") is None
+    # A change of tags does not send a version that the rules no longer cover.
+    west.s3.delete_object(Bucket=BUCKET, Key="stranded", VersionId=west.s3.head_object(Bucket=BUCKET, Key="stranded")["VersionId"])
+    east.s3.put_object_tagging(Bucket=BUCKET, Key="stranded", Tagging={"TagSet": [{"Key": "a", "Value": "1"}]})
+    east.drain()
+    assert status_of(east.s3, "stranded") is None and west.s3.list_objects_v2(Bucket=BUCKET, Prefix="stranded")["KeyCount"] == 0
+    replicate(east.s3, "west", Status="Disabled")
+    assert east.queue()["enabled"] is False
+    replicate(east.s3, "west", Filter={"Prefix": "wanted/"})
 
     link.is_cut = True
     put(east.s3, "wanted/2")
@@ -410,6 +484,15 @@ def into_minio(stack: contextlib.ExitStack, endpoint: str, keys: tuple[str, str]
     east.drain()
     assert status_of(east.s3, "/history") == "FAILED"
     assert status_of(east.s3, "encrypted") == "FAILED" and store.list_objects_v2(Bucket=BUCKET, Prefix="encrypted")["KeyCount"] == 0
+
+    # MinIO assigns no version ids to directory markers.
+    directory_versions = [put(east.s3, "directory/", b"") for _ in range(2)]
+    east.drain()
+    assert [status_of(east.s3, "directory/", VersionId=version) for version in directory_versions] == ["COMPLETED"] * 2
+    assert store.head_object(Bucket=BUCKET, Key="directory/")["ContentLength"] == 0
+
+    retry_adopts_no_other_version(east, link, store)
+    resync_keeps_the_current_version(east, store)
 
 
 with contextlib.ExitStack() as clusters:

@@ -172,6 +172,81 @@ fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Chi
     replica
 }
 
+async fn set_versioning(client: &S3, status: &str) {
+    let document =
+        format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
+    let request = client.ask("PUT", None, &[("versioning", "")], &[], document);
+    request.await.expect("failed to set the versioning state");
+}
+
+/// Replicates one bucket into another of the same cluster, and suspends versioning there, so that
+/// the versions written next stay queued. Returns their keys and ids.
+fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
+    let access_key = format!("--access-key={}", cluster.credentials.access_key);
+    let secret_key = format!("--secret-key={}", cluster.credentials.secret_key);
+    let endpoint = cluster.endpoints[0].as_str();
+    let arguments = ["remote", "add", "self", endpoint, &access_key, &secret_key];
+    let (is_added, output) = run_tenfour(cluster, &arguments);
+    assert!(is_added, "{output}");
+    block_on(async {
+        let (source, copy) = (cluster.client(0, "source"), cluster.client(0, "copy"));
+        for client in [&source, &copy] {
+            client.create_bucket().await.expect("a bucket");
+            set_versioning(client, "Enabled").await;
+        }
+        let document = "<ReplicationConfiguration><Role>self</Role><Rule><Status>Enabled</Status>\
+            <Prefix></Prefix><Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination></Rule>\
+            </ReplicationConfiguration>";
+        let request = source.ask(
+            "PUT",
+            None,
+            &[("replication", "")],
+            &[],
+            document.to_owned(),
+        );
+        request.await.expect("failed to configure replication");
+        set_versioning(&copy, "Suspended").await;
+        let mut versions = Vec::new();
+        for key in (0..20).map(|number| format!("queued/{number}")) {
+            let response = source.ask("PUT", Some(&key), &[], &[], key.clone()).await;
+            let response = response.expect("failed to store the object");
+            let version_id = response.header("x-amz-version-id").expect("a version id");
+            versions.push((key, version_id.to_owned()));
+        }
+        versions
+    })
+}
+
+/// Lets the destination of `fill_replication_queue` accept replicas, and waits for `versions`.
+fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)]) {
+    let wait_until_pending = |count: usize| {
+        let started_at = Instant::now();
+        loop {
+            let (_, output) = run_tenfour(cluster, &["admin", "replication", "status", "--json"]);
+            let report: serde_json::Value = serde_json::from_str(&output).unwrap_or_default();
+            if report["buckets"][0]["pending_versions"] == count {
+                return;
+            }
+            assert!(started_at.elapsed() < TIMEOUT, "{output}");
+            std::thread::sleep(Duration::from_millis(300));
+        }
+    };
+    wait_until_pending(versions.len());
+    block_on(set_versioning(&cluster.client(0, "copy"), "Enabled"));
+    wait_until_pending(0);
+    block_on(async {
+        let copy = cluster.client(0, "copy");
+        for (key, version_id) in versions {
+            let response = copy.ask("HEAD", Some(key), &[], &[], String::new()).await;
+            let response = response.expect("the replica should exist");
+            assert_eq!(
+                response.header("x-amz-version-id"),
+                Some(version_id.as_str())
+            );
+        }
+    });
+}
+
 #[test]
 fn group_move_survives_leader_kills() {
     let test_dir = TestDirectory::new();
@@ -190,6 +265,7 @@ fn group_move_survives_leader_kills() {
         "{error}"
     );
 
+    let queued_versions = fill_replication_queue(&cluster);
     let stop_flag = Arc::new(AtomicBool::new(false));
     let clients = vec![cluster.client(0, "moved"), cluster.client(1, "moved")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
@@ -234,6 +310,7 @@ fn group_move_survives_leader_kills() {
     });
     assert!(object_count > 20, "{object_count}");
     assert_objects_intact(&cluster.client(1, "moved"), object_count);
+    drain_replication_queue(&cluster, &queued_versions);
     let (is_intact, verify_output) = run_tenfour(&cluster, &["admin", "verify"]);
     assert!(is_intact, "{verify_output}");
     cluster.stop();
