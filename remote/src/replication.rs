@@ -35,7 +35,7 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Interval between polls of the queues. Nothing is polled while no bucket is replicated.
+/// Interval between polls of the queues. While no bucket is replicated, only the cleanup runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the assignment of metadata groups to gateways is cached.
 const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
