@@ -10,7 +10,7 @@ use crate::memory::Memory;
 use crate::nodes::{Nodes, NodesConfig};
 use crate::pack::Packer;
 use crate::readiness::Readiness;
-use crate::shared::{LeaseRenewal, Shared};
+use crate::shared::{LeaseRenewal, PIN_COMMITS_MAX, Shared};
 use crate::single_flight::SingleFlight;
 use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
@@ -281,6 +281,7 @@ impl Gateway {
             read_timeout: config.read_timeout.scaled(),
             read_renewal_interval: config.read_renewal_interval.scaled(),
             replaced_read_timeout: config.replaced_read_timeout.scaled(),
+            pin_commit_permits: tokio::sync::Semaphore::new(PIN_COMMITS_MAX),
             lifecycle_day: config.lifecycle_day,
             encryption: config.encryption,
             direct_reads: config.direct_reads,

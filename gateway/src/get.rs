@@ -8,6 +8,7 @@ mod batch;
 mod buffer;
 mod direct;
 mod encrypted;
+mod metadata_pin;
 mod pin;
 mod pinned;
 mod range;

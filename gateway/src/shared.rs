@@ -26,6 +26,10 @@ use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 /// Losing a second lease within this time suggests that another gateway has the same name.
 const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
+/// A client that disconnects closes all its handles at once, which must not flood the metadata
+/// service.
+pub(crate) const PIN_COMMITS_MAX: usize = 32;
+
 pub(crate) struct Shared {
     pub(crate) name: String,
     pub(crate) cluster: ClusterId,
@@ -49,6 +53,8 @@ pub(crate) struct Shared {
     pub(crate) read_timeout: Duration,
     pub(crate) read_renewal_interval: Duration,
     pub(crate) replaced_read_timeout: Duration,
+    /// Limits the concurrent commits that pin or unpin the versions of object handles.
+    pub(crate) pin_commit_permits: tokio::sync::Semaphore,
     pub(crate) lifecycle_day: Duration,
     pub(crate) encryption: EncryptionSettings,
     pub(crate) direct_reads: DirectReadSettings,

@@ -5,14 +5,15 @@
 //! replaced or deleted since the ticket was taken. A client may read for hours, so one ticket could
 //! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
 //! new one, which is safe as long as the version is still current. Once the version is replaced,
-//! the last ticket is kept: a GET keeps it for a limited time, and an object handle keeps it until
-//! the handle is closed.
+//! a GET keeps its last ticket for a limited time. An object handle exchanges it for a
+//! [`MetadataPin`], which protects only that version.
 //!
 //! A new ticket protects only the data's current location, but repacking and restriping can move
 //! the data of a current version. Each renewal therefore starts a new *generation*, and readers
 //! must look up their segments again in each generation.
 
 use super::ObjectVersion;
+use super::metadata_pin::MetadataPin;
 use crate::gateway::Gateway;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -219,6 +220,12 @@ async fn renew_while_current(
 ) {
     let is_handle = location.lock().segments.is_some();
     let range = is_handle.then_some((0, u64::MAX));
+    let start_generation = |segments: &[Segment]| {
+        let mut location = location.lock();
+        location.generation += 1;
+        location.segments = is_handle.then(BTreeMap::new);
+        location.add_segments(segments);
+    };
     loop {
         // The jitter spreads out the renewals of handles that were opened together.
         let interval = gateway.shared.read_renewal_interval;
@@ -226,18 +233,18 @@ async fn renew_while_current(
         // Boxed, so that the task of an idle handle stays small.
         match Box::pin(renew_ticket(&gateway, &object, range)).await {
             Ok(Some((new_ticket, segments))) => {
-                let mut location = location.lock();
-                location.generation += 1;
-                location.segments = is_handle.then(BTreeMap::new);
-                location.add_segments(&segments);
+                start_generation(&segments);
                 ticket = new_ticket;
             }
             Ok(None) => break,
             Err(error) => tracing::debug!(%error, "failed to renew a read ticket; will retry"),
         }
     }
-    if is_handle {
-        std::future::pending::<()>().await;
+    if is_handle && let Some(_pin) = MetadataPin::acquire(&gateway, &object).await {
+        // The data may have moved between the last renewal and the version's replacement.
+        start_generation(&Box::pin(first_segments(&gateway, &object)).await);
+        drop(ticket);
+        return std::future::pending().await;
     }
     sleep(gateway.shared.replaced_read_timeout).await;
     tracing::info!(
@@ -255,9 +262,10 @@ async fn renew_ticket(
     range: Option<(u64, u64)>,
 ) -> Result<Option<(ReadTicket, Vec<Segment>)>, MetadataError> {
     let lease = gateway.lease();
+    let query = object.manifest_query(gateway.metadata().level(), range);
     let (response, ticket) = gateway
         .single_flight
-        .query(&lease, object.group, object.manifest_query(range))
+        .query(&lease, object.group, query)
         .await?;
     Ok(match response.response {
         IndexResponse::Object(Some(view)) if view.manifest.version == object.version_command_id => {
@@ -265,4 +273,15 @@ async fn renew_ticket(
         }
         _ => None,
     })
+}
+
+/// Looks up the first segments of a pinned version. Returns none on failure, in which case readers
+/// look them up.
+async fn first_segments(gateway: &Gateway, object: &ObjectVersion) -> Vec<Segment> {
+    let query = object.segments_query((0, u64::MAX));
+    let result = gateway.metadata().query(object.group, query).await;
+    match result.map(|response| response.response) {
+        Ok(IndexResponse::Segments(Some(segments))) => segments,
+        _ => Vec::new(),
+    }
 }

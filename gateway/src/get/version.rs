@@ -2,8 +2,9 @@
 
 use crate::commit::Authorization;
 use crate::gateway::Gateway;
-use tenfour_metadata_client::api::IndexQuery;
-use tenfour_types::{BucketId, CommandId, MetaGroupId, ObjectKey, VersionId, VersionRef};
+use tenfour_metadata_client::api::{IndexCommand, IndexQuery};
+use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
+use tenfour_types::{BucketId, CommandId, Level, MetaGroupId, ObjectKey, VersionId, VersionRef};
 
 #[derive(Clone)]
 pub(super) struct ObjectVersion {
@@ -35,17 +36,35 @@ impl ObjectVersion {
 
     /// Builds a query for the version's manifest and the first segments of `range`. The response
     /// shows whether the version still exists.
-    pub(super) fn manifest_query(&self, range: Option<(u64, u64)>) -> IndexQuery {
+    pub(super) fn manifest_query(&self, level: Level, range: Option<(u64, u64)>) -> IndexQuery {
         let (bucket, key) = (self.bucket, self.key.clone());
-        match self.version_id {
-            None => IndexQuery::Object { bucket, key, range },
-            Some(version_id) => IndexQuery::Version {
-                bucket,
-                key,
-                version: Some(VersionRef::Id(version_id)),
-                range,
-                part: None,
-            },
+        if self.version_id.is_none() && level < OBJECT_VERSIONING_LEVEL {
+            return IndexQuery::Object { bucket, key, range };
+        }
+        IndexQuery::Version {
+            bucket,
+            key,
+            // If versioning is enabled during the read, the object lives on as the null version.
+            version: Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id)),
+            range,
+            part: None,
+        }
+    }
+
+    pub(super) fn pin_command(&self) -> IndexCommand {
+        IndexCommand::PinVersion {
+            bucket: self.bucket,
+            key: self.key.clone(),
+            version: self.version_command_id,
+        }
+    }
+
+    pub(super) fn unpin_command(&self, pin: CommandId) -> IndexCommand {
+        IndexCommand::UnpinVersion {
+            bucket: self.bucket,
+            key: self.key.clone(),
+            version: self.version_command_id,
+            pin,
         }
     }
 

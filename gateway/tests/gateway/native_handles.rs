@@ -6,7 +6,7 @@ use crate::support::harness::{Cluster, pattern, put};
 use crate::support::rdma_front::{RdmaTestServer, eventually};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tenfour_api_rdma::HandleLimits;
 use tenfour_client::native::{
     Client, ClientConfig, CustomerKey, ObjectHandle, OpenOptions, Precondition, PutOptions,
@@ -82,6 +82,19 @@ impl Fixture {
 
     fn counter(&self, select: fn(&HandleCounters) -> &AtomicU64) -> u64 {
         select(&self.gateway.counters().handles).load(Relaxed)
+    }
+
+    /// Waits until the stripes hold exactly this much object data.
+    async fn wait_for_live_bytes(&self, expected_bytes: usize) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let stripes = self.cluster.stripes().await;
+            let live_bytes: usize = stripes.iter().map(|row| row.live_bytes as usize).sum();
+            if live_bytes == expected_bytes || Instant::now() > deadline {
+                return assert_eq!(live_bytes, expected_bytes);
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
     }
 
     async fn put_over_http(&self, path: &str, body: String) {
@@ -166,9 +179,9 @@ async fn handles_keep_their_version_until_they_are_closed() {
         let deletion = client.delete_object("bucket", handles[0].key(), &Precondition::None);
         deletion.await.unwrap();
     }
-    // Long enough for a GET's pin to expire, and for its stripes to be released.
-    sleep(Duration::from_secs(4)).await;
-    assert!(!fixture.cluster.stripes().await.is_empty());
+    // The second versions have no handles, so they are released although they were deleted later.
+    let open_bytes = objects.iter().map(|(_, content)| content.len()).sum();
+    fixture.wait_for_live_bytes(open_bytes).await;
     let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
     let initial_lookup_count = lookup_count();
     for (handles, content) in &objects {
@@ -188,14 +201,7 @@ async fn handles_keep_their_version_until_they_are_closed() {
             && fixture.counter(|counters| &counters.open_loaded_bytes) == 0
     })
     .await;
-    let wait_for_release = async {
-        while !fixture.cluster.stripes().await.is_empty() {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait_for_release)
-        .await
-        .unwrap();
+    fixture.wait_for_live_bytes(0).await;
     assert!(view == content[7..MIB]);
 }
 

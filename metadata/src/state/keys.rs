@@ -65,6 +65,8 @@ pub(super) mod tag {
     pub(in crate::state) const SPLIT_AT: u8 = 23;
     /// Groups 1..n: the counts of stripes by shape (`ShapeCounter`).
     pub(in crate::state) const SHAPES: u8 = 24;
+    /// Groups 1..n: a replaced version, and the id of a pin that keeps it readable.
+    pub(in crate::state) const PIN: u8 = 27;
     /// Groups 1..n: row kind, bucket, … → a row of the replication queue.
     pub(in crate::state) const REPLICATION: u8 = 29;
     /// Group 1: bucket → `ImportProgress`.
@@ -311,6 +313,21 @@ pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
         lease: LeaseId(u64::from_be_bytes(lease_bytes)),
         sequence,
     })
+}
+
+/// The prefix of all [`pin`] keys of a version.
+pub(super) fn pins_of(version: CommandId) -> Vec<u8> {
+    tagged_key(tag::PIN, &command(version))
+}
+
+pub(super) fn pin(version: CommandId, pin_id: CommandId) -> Vec<u8> {
+    [pins_of(version), command(pin_id)].concat()
+}
+
+/// The inverse of [`pin`].
+pub(super) fn parse_pin(key: &[u8]) -> Option<(CommandId, CommandId)> {
+    let (version, pin_id) = key.get(1..)?.split_at_checked(16)?;
+    parse_command(version).zip(parse_command(pin_id))
 }
 
 /// Row key of a current object. An empty or partial `key` gives a prefix for scans.

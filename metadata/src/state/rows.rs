@@ -90,7 +90,8 @@ pub(super) struct CompletedVersionRow {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
     /// Log index of the overwrite or delete. Once the release floor reaches this index, the row
-    /// counts as deleted, because the version's data may already be partly freed.
+    /// counts as deleted, because the version's data may already be partly freed. Pins raise
+    /// this index.
     pub(super) replaced_at_index: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
@@ -121,6 +122,8 @@ pub(super) enum ReleaseItem {
     /// The slot moves of an old epoch. They are no longer needed, because commits based on earlier
     /// maps are rejected.
     Moves(Epoch),
+    /// The pins of ended leases and of keys that a split has moved, from the row key `start` on.
+    StalePins { start: Vec<u8> },
 }
 
 /// The leading fields of a manifest row, which listings and preconditions can read without decoding

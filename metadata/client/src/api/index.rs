@@ -289,6 +289,21 @@ pub enum IndexCommand {
         bucket: BucketId,
         progress: Box<ImportProgress>,
     },
+    /// Keeps an overwritten or deleted version readable until `UnpinVersion`, or until the sender's
+    /// lease ends. Rejected with `NoSuchVersion` unless the version is awaiting its release.
+    PinVersion {
+        bucket: BucketId,
+        key: ObjectKey,
+        /// The command that created the version.
+        version: CommandId,
+    },
+    UnpinVersion {
+        bucket: BucketId,
+        key: ObjectKey,
+        version: CommandId,
+        /// The id of the `PinVersion` command.
+        pin: CommandId,
+    },
 }
 
 /// An encrypted copy of a version's data. Its shards are durable, but no metadata refers to them

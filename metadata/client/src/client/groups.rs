@@ -85,6 +85,8 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::Restripe { bucket, key, .. }
         | IndexCommand::PlaceVersion { bucket, key, .. }
         | IndexCommand::AddImportTombstone { bucket, key, .. }
+        | IndexCommand::PinVersion { bucket, key, .. }
+        | IndexCommand::UnpinVersion { bucket, key, .. }
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
     }

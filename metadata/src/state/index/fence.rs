@@ -3,7 +3,7 @@
 //! group's state backwards.
 
 use super::release::{advance_release_floor, queue_release};
-use super::{IndexTxn, dates, lease_row, malformed, reject, slots, split, usage};
+use super::{IndexTxn, dates, lease_row, malformed, pins, reject, slots, split, usage};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, BucketFence, LeaseRow, ReleaseItem};
 use crate::table::{ScanControl, Space, TableError};
@@ -121,6 +121,14 @@ pub(super) fn apply(
                 &current_ms.max(*now_ms),
             )?;
         }
+    }
+    if matches!(fence, Fence::LeaseEnded(_) | Fence::Split { .. }) && pins::exist(txn.table)? {
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: fence_number,
+        };
+        let start = keys::state(tag::PIN);
+        queue_release(txn, id, 1, ReleaseItem::StalePins { start })?;
     }
     txn.head.save(txn.table)?;
     advance_release_floor(txn)?;

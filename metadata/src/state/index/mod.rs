@@ -38,6 +38,7 @@ mod multipart;
 mod object;
 mod outcome;
 mod overrides;
+mod pins;
 mod query;
 mod release;
 mod repack;
@@ -505,6 +506,17 @@ fn apply_client_command(
             key,
             is_deferred,
         } => import::add_tombstone(txn, (*bucket, key), *is_deferred),
+        IndexCommand::PinVersion {
+            bucket,
+            key,
+            version,
+        } => pins::pin(txn, id, (*bucket, key), *version),
+        IndexCommand::UnpinVersion {
+            bucket,
+            key,
+            version,
+            pin,
+        } => pins::unpin(txn, *pin, (*bucket, key), *version),
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }
         | IndexCommand::ClearOverrides { .. }

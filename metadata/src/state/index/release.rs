@@ -7,7 +7,7 @@
 //! command queues an item for release, it also frees a few rows, slightly more than a typical item
 //! holds. Thus the queue cannot grow without bound between watermarks.
 
-use super::{IndexTxn, stripes};
+use super::{IndexTxn, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedRow};
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -141,6 +141,13 @@ fn free_item(
             &keys::moves(*epoch, None, None),
             row_budget,
         )?,
+        ReleaseItem::StalePins { start } => {
+            let next_key = pins::remove_stale(txn, start, row_budget)?;
+            return Ok(next_key.map(|start| ReleaseQueueRow {
+                item: ReleaseItem::StalePins { start },
+                freed_count,
+            }));
+        }
     };
     Ok(resume_position.map(|freed_count| ReleaseQueueRow { item, freed_count }))
 }
@@ -153,14 +160,19 @@ fn free_version(
 ) -> Result<Option<u32>, TableError> {
     let key = keys::command(version);
     let Some(ReplacedRow {
+        replaced_at_index,
         bucket,
         key: object_key,
         manifest,
-        ..
     }) = rows::get(txn.table, Space::ReplacedVersions, &key)?
     else {
         return Ok(None);
     };
+    // The version was pinned after it was queued. Removing its last pin queues it again.
+    if replaced_at_index > txn.head.release_floor {
+        *row_budget = row_budget.saturating_sub(1);
+        return Ok(None);
+    }
     let resume_position = match &manifest.body {
         Body::Extents(extents) => free_extents(txn, extents, freed_count, row_budget)?,
         Body::Parts { upload, parts } => {

@@ -13,6 +13,7 @@ mod lifecycle;
 mod listing;
 mod locations;
 mod model;
+mod pins;
 mod release;
 mod repack;
 mod repair;

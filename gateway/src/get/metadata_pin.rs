@@ -1,0 +1,73 @@
+//! Pins a replaced version in its metadata group. Unlike a read ticket, such a pin delays the
+//! garbage collection of no other data, but it costs two commits.
+
+use super::version::ObjectVersion;
+use crate::gateway::Gateway;
+use std::time::Duration;
+use tenfour_metadata_client::api::{Envelope, IndexCommand};
+use tenfour_metadata_client::{Lease, MetadataError};
+use tenfour_types::{CommandId, ConfigVersion, MetaGroupId, Scaled as _};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps a replaced version readable until this value is dropped, or the gateway's lease ends.
+pub(super) struct MetadataPin {
+    _unpin_signal: oneshot::Sender<()>,
+}
+
+impl MetadataPin {
+    /// The caller must hold a read ticket for the version. Returns `None` if the cluster's level
+    /// is too low for pins, or the version's data was already released.
+    pub(super) async fn acquire(gateway: &Gateway, object: &ObjectVersion) -> Option<Self> {
+        let (pin_sender, pin_receiver) = oneshot::channel();
+        // A separate task, so that a pin is removed even if the caller is cancelled during the
+        // commit.
+        tokio::spawn(hold(gateway.clone(), object.clone(), pin_sender));
+        pin_receiver.await.ok()
+    }
+}
+
+async fn hold(gateway: Gateway, object: ObjectVersion, pin_sender: oneshot::Sender<MetadataPin>) {
+    let (lease, group) = (gateway.lease(), object.group);
+    let Some(pin_id) = commit(&gateway, &lease, group, object.pin_command()).await else {
+        return;
+    };
+    let (unpin_signal, unpin_receiver) = oneshot::channel();
+    drop(pin_sender.send(MetadataPin {
+        _unpin_signal: unpin_signal,
+    }));
+    let _ = unpin_receiver.await;
+    commit(&gateway, &lease, group, object.unpin_command(pin_id)).await;
+}
+
+/// Resends a command until it gets a reply or the lease ends. Returns its id if it succeeded.
+async fn commit(
+    gateway: &Gateway,
+    lease: &Lease,
+    group: MetaGroupId,
+    command: IndexCommand,
+) -> Option<CommandId> {
+    let _permit = gateway.shared.pin_commit_permits.acquire().await.ok()?;
+    let ticket = lease.allocate_command();
+    let envelope = Envelope {
+        id: ticket.id(),
+        // Pins need no authorization, so the configuration can never be stale.
+        config: ConfigVersion(u64::MAX),
+        command,
+    };
+    while !lease.is_ended() {
+        match gateway.metadata().commit(group, envelope.clone()).await {
+            Ok(reply) => {
+                ticket.mark_decided();
+                return reply.is_ok().then_some(envelope.id);
+            }
+            Err(MetadataError::FeatureLevelTooLow { .. }) => break,
+            Err(error) => tracing::debug!(%error, "failed to pin or unpin a version; will retry"),
+        }
+        sleep(RETRY_INTERVAL.scaled()).await;
+    }
+    ticket.abandon();
+    None
+}

@@ -1,0 +1,134 @@
+//! Pins, which keep one replaced version readable for an object handle after the release floor has
+//! passed it.
+//!
+//! The first pin sets the version's `replaced_at_index` to [`PINNED`], so the release queue skips
+//! it. When the last pin is removed, the version is queued again as if it had just been replaced.
+//! A pin's id is that of the command that added it, and the pin ends with that command's lease.
+
+use super::{IndexTxn, check_bucket_and_key, lease_row, slots};
+use crate::state::keys::{self, tag};
+use crate::state::rows::{self, ReleaseItem, ReleaseQueueRow, ReplacedRow};
+use crate::table::{ScanControl, Space, Table, TableError};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, IndexReply};
+use tenfour_types::{BucketId, CommandId, ObjectKey};
+
+/// The `replaced_at_index` of a version that has pins. No release floor reaches it.
+const PINNED: u64 = u64::MAX;
+
+pub(super) fn pin(
+    txn: &mut IndexTxn<'_>,
+    pin_id: CommandId,
+    (bucket, key): (BucketId, &ObjectKey),
+    version: CommandId,
+) -> Result<IndexReply, TableError> {
+    if let Err(rejection) = check_bucket_and_key(txn, (bucket, key))? {
+        return Ok(Err(rejection));
+    }
+    let release_floor = txn.head.release_floor;
+    let is_readable = |row: &ReplacedRow| {
+        row.replaced_at_index > release_floor && row.bucket == bucket && row.key == key.as_str()
+    };
+    let Some(row) = replaced_row(txn.table, version)?.filter(is_readable) else {
+        return Ok(Err(IndexRejection::NoSuchVersion));
+    };
+    if row.replaced_at_index != PINNED {
+        set_replaced_at(txn, version, row, PINNED)?;
+    }
+    rows::put(txn.table, Space::State, keys::pin(version, pin_id), &())?;
+    Ok(Ok(IndexDone::Done))
+}
+
+/// Removes a pin, if it exists. This also works after the bucket was deleted.
+pub(super) fn unpin(
+    txn: &mut IndexTxn<'_>,
+    pin_id: CommandId,
+    object: (BucketId, &ObjectKey),
+    version: CommandId,
+) -> Result<IndexReply, TableError> {
+    if check_bucket_and_key(txn, object)? == Err(IndexRejection::KeyMoved) {
+        return Ok(Err(IndexRejection::KeyMoved));
+    }
+    remove(txn, version, pin_id)?;
+    Ok(Ok(IndexDone::Done))
+}
+
+pub(super) fn exist(table: &dyn Table) -> Result<bool, TableError> {
+    has_row_with_prefix(table, &keys::state(tag::PIN))
+}
+
+/// Removes the pins whose lease has ended, and those whose key a split has moved to another group.
+/// Examines up to `row_budget` pins from the row key `start` on, and returns the key of the next.
+pub(super) fn remove_stale(
+    txn: &mut IndexTxn<'_>,
+    start: &[u8],
+    row_budget: &mut usize,
+) -> Result<Option<Vec<u8>>, TableError> {
+    let (prefix, mut pins, mut next_key) = (keys::state(tag::PIN), Vec::new(), None);
+    rows::scan_prefix(txn.table, Space::State, &prefix, start, &mut |key, _| {
+        if *row_budget == 0 {
+            next_key = Some(key.to_vec());
+            return Ok(ScanControl::Stop);
+        }
+        *row_budget -= 1;
+        pins.extend(keys::parse_pin(key));
+        Ok(ScanControl::Continue)
+    })?;
+    let owned_slots = slots::KeySlotMap::load(txn.table, txn.head.group)?;
+    for (version, pin_id) in pins {
+        let lease = lease_row(txn.table, pin_id.lease)?;
+        let is_lease_live = lease.is_some_and(|lease| lease.ended_by_fence.is_none());
+        let is_key_owned = replaced_row(txn.table, version)?.is_some_and(|row| {
+            owned_slots
+                .as_ref()
+                .is_none_or(|slots| slots.owns_key(row.bucket, &row.key))
+        });
+        if !is_lease_live || !is_key_owned {
+            remove(txn, version, pin_id)?;
+        }
+    }
+    Ok(next_key)
+}
+
+fn remove(txn: &mut IndexTxn<'_>, version: CommandId, pin_id: CommandId) -> Result<(), TableError> {
+    txn.table.remove(Space::State, &keys::pin(version, pin_id));
+    if has_row_with_prefix(txn.table, &keys::pins_of(version))? {
+        return Ok(());
+    }
+    let row = replaced_row(txn.table, version)?;
+    let Some(row) = row.filter(|row| row.replaced_at_index == PINNED) else {
+        return Ok(());
+    };
+    let log_index = txn.log_index;
+    set_replaced_at(txn, version, row, log_index)?;
+    // Not `queue_release`, which also works on the queue: the caller may be doing that already.
+    let queue_row = ReleaseQueueRow {
+        item: ReleaseItem::Version(version),
+        freed_count: 0,
+    };
+    let key = keys::released(log_index, version, 0);
+    rows::put(txn.table, Space::ReleaseQueue, key, &queue_row)
+}
+
+fn replaced_row(table: &dyn Table, version: CommandId) -> Result<Option<ReplacedRow>, TableError> {
+    rows::get(table, Space::ReplacedVersions, &keys::command(version))
+}
+
+fn set_replaced_at(
+    txn: &mut IndexTxn<'_>,
+    version: CommandId,
+    mut row: ReplacedRow,
+    log_index: u64,
+) -> Result<(), TableError> {
+    row.replaced_at_index = log_index;
+    let key = keys::command(version);
+    rows::put(txn.table, Space::ReplacedVersions, key, &row)
+}
+
+fn has_row_with_prefix(table: &dyn Table, prefix: &[u8]) -> Result<bool, TableError> {
+    let mut has_row = false;
+    rows::scan_prefix(table, Space::State, prefix, prefix, &mut |_, _| {
+        has_row = true;
+        Ok(ScanControl::Stop)
+    })?;
+    Ok(has_row)
+}
