@@ -7,11 +7,21 @@ use crate::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
 use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{Authorize as _, OpenObject, PinnedBody, ReadError, ReadRange};
 use crate::{Backend, OpError};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::Config;
+use tenfour_types::native::batch::BATCH_ITEMS_MAX;
 use tenfour_types::{
-    Attributes, BucketId, EncryptionKind, Manifest, ObjectKey, VersionId, VersionRef,
+    Attributes, BucketId, EncryptionKind, Manifest, ObjectKey, Scaled as _, VersionId, VersionRef,
 };
+
+/// If a version turns out to be gone, its last known tags and ACL are trusted up to this age.
+const FINAL_ATTRIBUTES_AGE_MAX: Duration = Duration::from_secs(1);
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 pub struct PinnedVersion {
     /// The request that opened the version, without the object's attributes.
@@ -22,6 +32,11 @@ pub struct PinnedVersion {
     version_id: Option<VersionId>,
     /// The most recently fetched attributes. Tags and ACLs may change while the version is open.
     attributes: Mutex<Attributes>,
+    /// When the lookup of `attributes` started. `None` once the version is gone, since they can no
+    /// longer change.
+    looked_up_at: Mutex<Option<Instant>>,
+    /// Whether the tags or the ACL may have changed unnoticed before the version was deleted.
+    are_attributes_uncertain: AtomicBool,
     body: Box<dyn PinnedBody>,
 }
 
@@ -38,6 +53,7 @@ impl PinnedVersion {
         access: &AccessRequest,
         key: ObjectKey,
         object: OpenObject,
+        looked_up_at: Instant,
     ) -> Result<Self, OpError> {
         let access = access.clone().with_request_context(None);
         let access_with_attributes = access.with_object(Some(object.attributes.clone()));
@@ -51,6 +67,8 @@ impl PinnedVersion {
             manifest: object.manifest,
             version_id: object.version_id,
             attributes: Mutex::new(object.attributes),
+            looked_up_at: Mutex::new(Some(looked_up_at)),
+            are_attributes_uncertain: AtomicBool::new(false),
             body: body
                 .ok_or_else(|| OpError::Invalid("The object cannot be pinned.".to_owned()))?,
         })
@@ -73,9 +91,24 @@ impl PinnedVersion {
     }
 
     /// Whether the request that opened the version would still be allowed, according to the cached
-    /// configuration and the most recently fetched attributes.
+    /// configuration and the most recently fetched attributes. If those are uncertain, the request
+    /// must also be allowed without tags and grants.
     pub fn is_allowed(&self, backend: &dyn Backend) -> bool {
         let attributes = self.attributes.lock().clone();
+        if self.are_attributes_uncertain.load(Ordering::Relaxed) {
+            let mut bare_attributes = attributes.clone();
+            bare_attributes.tags.clear();
+            if let Some(access) = &mut bare_attributes.access {
+                access.grants = None;
+            }
+            if !self.is_allowed_with(backend, bare_attributes) {
+                return false;
+            }
+        }
+        self.is_allowed_with(backend, attributes)
+    }
+
+    fn is_allowed_with(&self, backend: &dyn Backend, attributes: Attributes) -> bool {
         let encryption = attributes.encryption.clone();
         let access = self.access.with_object(Some(attributes));
         // Compare the ids, because the bucket may have been deleted and recreated under the same
@@ -86,19 +119,58 @@ impl PinnedVersion {
             && encryption.is_none_or(|encryption| may_decrypt(backend, &access, &encryption))
     }
 
-    /// Looks up the version's tags and ACL, if authorization depends on them. Keeps the cached
-    /// attributes if the lookup fails or the version no longer exists.
-    pub async fn refresh_attributes(&self, backend: &dyn Backend) {
-        if !self.access.depends_on_object(&backend.config()) {
-            return;
+    /// Whether authorization depends on the version's tags or ACL, and their last successful lookup
+    /// started before `since`.
+    pub fn needs_lookup(&self, config: &Config, since: Instant) -> bool {
+        let looked_up_at = *self.looked_up_at.lock();
+        looked_up_at.is_some_and(|time| time < since) && self.access.depends_on_object(config)
+    }
+
+    /// Looks up the version's tags and ACL.
+    pub async fn refresh_attributes(&self, backend: &dyn Backend) -> Result<(), ReadError> {
+        let (authorizer, started_at) = (LookupAuthorizer(&self.access), Instant::now());
+        let version = Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id));
+        let lookup = backend.get(&authorizer, &self.key, version, ReadRange::Head);
+        match lookup.await {
+            Ok(object) if self.is_same_version(&object) => {
+                self.set_attributes(object.attributes, started_at);
+            }
+            Ok(_)
+            | Err(
+                ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::DeleteMarker { .. },
+            ) => self.mark_gone(started_at),
+            Err(error) => return Err(error),
         }
-        let authorizer = LookupAuthorizer(&self.access);
-        let version = self.version_id.map(VersionRef::Id);
-        let lookup_future = backend.get(&authorizer, &self.key, version, ReadRange::Head);
-        if let Ok(object) = lookup_future.await
-            && object.manifest.version == self.manifest.version
+        Ok(())
+    }
+
+    /// Does not compare the manifests' versions, because encryption in place changes that field.
+    fn is_same_version(&self, object: &OpenObject) -> bool {
+        let (own, other) = (&self.manifest, &object.manifest);
+        (own.etag, own.modified_ms) == (other.etag, other.modified_ms)
+            && self.attributes.lock().id == object.attributes.id
+    }
+
+    fn set_attributes(&self, mut new_attributes: Attributes, started_at: Instant) {
+        let mut looked_up_at = self.looked_up_at.lock();
+        // A concurrent lookup that started later may have finished first.
+        if looked_up_at.is_some_and(|time| time <= started_at) {
+            *looked_up_at = Some(started_at);
+            let mut attributes = self.attributes.lock();
+            // The handle keeps reading the data that it opened, even after encryption in place.
+            new_attributes.encryption = attributes.encryption.take();
+            *attributes = new_attributes;
+        }
+    }
+
+    fn mark_gone(&self, started_at: Instant) {
+        let mut looked_up_at = self.looked_up_at.lock();
+        let age_max = FINAL_ATTRIBUTES_AGE_MAX.scaled();
+        if looked_up_at
+            .take()
+            .is_some_and(|time| time + age_max < started_at)
         {
-            *self.attributes.lock() = object.attributes;
+            self.are_attributes_uncertain.store(true, Ordering::Relaxed);
         }
     }
 
@@ -143,4 +215,42 @@ impl PinnedVersion {
             ReadOutcome::Open(requested_range, object)
         })
     }
+}
+
+/// Looks up the tags and ACLs of one requester's versions, in batches where possible. After a
+/// failed lookup, [`PinnedVersion::needs_lookup`] remains true.
+pub async fn refresh_attributes_of(backend: &dyn Backend, mut versions: Vec<&PinnedVersion>) {
+    versions.sort_by_key(|version| version.bucket_id);
+    let mut batches: Vec<&[&PinnedVersion]> = Vec::new();
+    for bucket_versions in versions.chunk_by(|left, right| left.bucket_id == right.bucket_id) {
+        batches.extend(bucket_versions.chunks(BATCH_ITEMS_MAX));
+    }
+    let mut single_lookups: Vec<&PinnedVersion> = Vec::new();
+    for batch in batches {
+        let (authorizer, started_at) = (LookupAuthorizer(&batch[0].access), Instant::now());
+        let mut reads = Vec::with_capacity(batch.len());
+        for version in batch {
+            reads.push((&version.key, ReadRange::Head));
+        }
+        let Ok(lookup) = backend.look_up_many(&authorizer, &reads).await else {
+            continue;
+        };
+        for (&version, result) in batch.iter().zip(lookup.objects) {
+            match result {
+                Some(Ok(object)) if version.is_same_version(&object) => {
+                    version.set_attributes(object.attributes, started_at);
+                }
+                // A batch finds only current versions.
+                _ => single_lookups.push(version),
+            }
+        }
+    }
+    let mut lookups = FuturesUnordered::new();
+    for version in single_lookups {
+        if lookups.len() == CONCURRENT_LOOKUPS_MAX {
+            lookups.next().await;
+        }
+        lookups.push(version.refresh_attributes(backend));
+    }
+    while lookups.next().await.is_some() {}
 }

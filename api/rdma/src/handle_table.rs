@@ -14,6 +14,9 @@ use tenfour_types::BucketName;
 use tenfour_types::native::handles::NO_SUCH_HANDLE;
 use tokio::sync::Notify;
 
+/// A handle's id and version.
+pub(super) type HandleEntry = (u64, Arc<PinnedVersion>);
+
 #[derive(Default)]
 pub(super) struct HandleTable {
     state: Mutex<TableState>,
@@ -27,7 +30,7 @@ struct TableState {
     last_id: u64,
 }
 
-fn no_such_handle_error() -> Rejection {
+pub(super) fn no_such_handle_error() -> Rejection {
     let message = "This session has no such handle for the object. It was closed, or its user lost \
                    the right to read the object. Open the object again.";
     Rejection::new(NO_SUCH_HANDLE, message)
@@ -39,7 +42,7 @@ impl HandleTable {
         state.last_id += 1;
         let id = state.last_id;
         state.handles.insert(id, (version, charge));
-        self.opened_notify.notify_one();
+        self.opened_notify.notify_waiters();
         id
     }
 
@@ -94,12 +97,25 @@ impl HandleTable {
         ids
     }
 
+    /// Ends a handle's access to its copy. Returns whether it had any.
+    pub(super) fn release_copy(&self, id: u64) -> bool {
+        let lease = self.state.lock().leases.remove(&id);
+        lease.is_some()
+    }
+
+    /// Returns the handles that have access to a copy.
+    pub(super) fn loaded(&self) -> Vec<HandleEntry> {
+        let state = self.state.lock();
+        let to_entry = |id: &u64| Some((*id, state.handles.get(id)?.0.clone()));
+        state.leases.keys().filter_map(to_entry).collect()
+    }
+
     pub(super) fn last_id(&self) -> u64 {
         self.state.lock().last_id
     }
 
     /// Returns up to `limit` handles with ids above `after_id`, in order.
-    pub(super) fn page(&self, after_id: u64, limit: usize) -> Vec<(u64, Arc<PinnedVersion>)> {
+    pub(super) fn page(&self, after_id: u64, limit: usize) -> Vec<HandleEntry> {
         let state = self.state.lock();
         let handles = state
             .handles
@@ -110,8 +126,12 @@ impl HandleTable {
     }
 
     pub(super) async fn wait_until_not_empty(&self) {
-        while self.state.lock().handles.is_empty() {
-            self.opened_notify.notified().await;
+        loop {
+            let opened = self.opened_notify.notified();
+            if !self.state.lock().handles.is_empty() {
+                return;
+            }
+            opened.await;
         }
     }
 }

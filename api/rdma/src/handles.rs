@@ -1,45 +1,26 @@
-//! Object handles: opens them, loads their objects for one-sided reads, and revokes a handle when
-//! its user loses read permission. Other reads through a handle are served by `objects`, like any
-//! GET.
+//! Object handles: opens them, and loads their objects for one-sided reads. Other reads through a
+//! handle are served by `objects`, like any GET.
 
 use crate::context::{RequestState, SessionContext};
 use crate::copies::{CopyLease, one_sided_unavailable_error};
 use crate::digest::Digester;
 use crate::encryption::with_customer_key_conditions;
 use crate::objects::{access_request_for_operation, build_read_request, object_info, object_key};
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use std::sync::Arc;
-use std::time::Duration;
-use tenfour_metadata_client::api::Config;
+use std::time::Instant;
 use tenfour_ops::OpError;
-use tenfour_ops::counters::increment;
 use tenfour_ops::pinned::PinnedVersion;
 use tenfour_ops::reading::ReadOutcome;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
-use tenfour_ops::transfer::{AccessError, Authorize as _};
+use tenfour_ops::transfer::{AccessError, Authorize as _, OpenObject};
 use tenfour_rdma::{Frozen, Provider, ReadGrant, Remote, WHILE_CONNECTED};
-use tenfour_types::Headers;
-use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::native::block_table::TableKind;
-use tenfour_types::native::handles::{CopyAccess, GRANT_BYTES, WITHDRAWALS_PER_MESSAGE_MAX};
+use tenfour_types::native::handles::{CopyAccess, GRANT_BYTES};
 use tenfour_types::native::{
-    HandleOperation, Operation, Range, Read, Request, Response, ToClient, VersionSelector,
+    HandleOperation, Operation, Range, Read, Request, Response, VersionSelector,
 };
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-
-/// Interval between checks for evicted copies and lost permissions. A permission can be lost
-/// without a configuration change: through a time condition, or a change to the object's tags or
-/// ACL.
-const REVIEW_INTERVAL: Duration = Duration::from_millis(400);
-/// Number of handles that are checked per interval. After a configuration change, all handles are
-/// checked, with a yield after each page of this size.
-const HANDLES_PER_REVIEW_PAGE: usize = 1024;
-const CONCURRENT_LOOKUPS_MAX: usize = 16;
-/// Timeout for looking up the tags and ACLs of one page of handles.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+use tenfour_types::{Headers, ObjectKey};
 
 /// Rejects `?open` and `?handle=ID` on an operation that would ignore them, such as a delete.
 pub(super) fn validate_selector(
@@ -99,16 +80,28 @@ impl SessionContext {
                 .await?;
             outcome = request.get(backend, access, &key).await?;
         }
-        let object = match outcome {
-            ReadOutcome::Open(_, object) => object,
+        match outcome {
+            ReadOutcome::Open(_, object) => self.add_handle(access, key, object, state.started_at),
             ReadOutcome::NotModified(metadata) => {
                 let object = object_info(&metadata, None);
-                return Ok(Response::NotModified { object });
+                Ok(Response::NotModified { object })
             }
-        };
-        let accounts = &self.shared.handle_accounts;
+        }
+    }
+
+    /// Creates a handle for an object that `access` has opened, with a lookup that started after
+    /// `requested_at`.
+    pub(super) fn add_handle(
+        &self,
+        access: &AccessRequest,
+        key: ObjectKey,
+        object: OpenObject,
+        requested_at: Instant,
+    ) -> Result<Response, Rejection> {
+        let (backend, accounts) = (&*self.shared.backend, &self.shared.handle_accounts);
         let charge = accounts.charge(access.account(), object.manifest.size)?;
-        let version = Arc::new(PinnedVersion::new(backend, access, key, object)?);
+        let version = PinnedVersion::new(backend, access, key, object, requested_at)?;
+        let version = Arc::new(version);
         let handle = self.handles.insert(version.clone(), charge);
         // Check again: the review after a concurrent configuration change may have missed this
         // handle.
@@ -145,7 +138,7 @@ impl SessionContext {
         match operation {
             HandleOperation::Close => Ok(Response::Closed),
             HandleOperation::Load => {
-                let version = self.handles.get(id, access.bucket(), key)?;
+                let version = self.authorize_handle(id, access.bucket(), key).await?;
                 self.load(id, &version).await
             }
         }
@@ -170,7 +163,11 @@ impl SessionContext {
         } else {
             (TableKind::Blake3, Digester::Blake3(Box::default()))
         };
+        // Loading may take minutes, so authorize again before the client gets the data.
+        let authorize =
+            || self.authorize_handle(id, version.access().bucket(), version.key.as_str());
         let access = if connection.provider() == Provider::Shm {
+            authorize().await?;
             self.handles.attach_lease(id, lease)?;
             CopyAccess::Mapped {
                 token: connection
@@ -182,6 +179,7 @@ impl SessionContext {
         } else {
             let table = copy.table(export, kind).await?;
             digester.update(&table);
+            authorize().await?;
             let size = version.manifest.size as usize;
             let access = CopyAccess::Granted {
                 data: self.grant(export.data(), size, &mut lease.grants)?,
@@ -211,92 +209,5 @@ impl SessionContext {
             grants.push(grant);
         }
         Ok(remotes)
-    }
-
-    /// Revokes handles whose user has lost read permission, and withdraws access to evicted copies.
-    /// Never returns.
-    pub(super) async fn review_handles(
-        self: Arc<Self>,
-        mut config_updates: watch::Receiver<Arc<Config>>,
-    ) {
-        // This loop is separate from the periodic review, so that slow lookups there do not delay
-        // revocations after a configuration change.
-        let review_on_config_change = async {
-            while config_updates.changed().await.is_ok() {
-                let mut cursor = 0;
-                loop {
-                    let page = self.handles.page(cursor, HANDLES_PER_REVIEW_PAGE);
-                    let Some((last_id, _)) = page.last() else {
-                        break;
-                    };
-                    cursor = *last_id;
-                    self.revoke_denied(&page);
-                    tokio::task::yield_now().await;
-                }
-            }
-        };
-        tokio::join!(review_on_config_change, self.review_periodically());
-    }
-
-    async fn review_periodically(self: &Arc<Self>) {
-        let (backend, mut cursor, mut round_end_id) = (&*self.shared.backend, 0, 0);
-        loop {
-            self.handles.wait_until_not_empty().await;
-            sleep(REVIEW_INTERVAL).await;
-            self.notify_withdrawn(self.handles.release_evicted_copies());
-            // A round ends with the handles that were open at its start. Otherwise a client that
-            // keeps opening objects would keep its older handles from being reviewed again.
-            if cursor == 0 {
-                round_end_id = self.handles.last_id();
-            }
-            let page = self.handles.page(cursor, HANDLES_PER_REVIEW_PAGE);
-            let page_end_id = page.get(HANDLES_PER_REVIEW_PAGE - 1).map(|(id, _)| *id);
-            cursor = page_end_id.filter(|id| *id < round_end_id).unwrap_or(0);
-            let mut lookups = FuturesUnordered::new();
-            let look_up_all = async {
-                for (_, version) in &page {
-                    if lookups.len() == CONCURRENT_LOOKUPS_MAX {
-                        lookups.next().await;
-                    }
-                    lookups.push(version.refresh_attributes(backend));
-                }
-                while lookups.next().await.is_some() {}
-            };
-            if timeout(LOOKUP_TIMEOUT, look_up_all).await.is_err() {
-                tracing::debug!("timed out looking up the tags and ACLs of open objects");
-            }
-            self.revoke_denied(&page);
-        }
-    }
-
-    fn revoke_denied(self: &Arc<Self>, handles: &[(u64, Arc<PinnedVersion>)]) {
-        if is_planted(Bug::HandleOutlivesRight) {
-            return;
-        }
-        let mut revoked_ids = Vec::new();
-        for (id, version) in handles {
-            if !version.is_allowed(&*self.shared.backend) && self.handles.remove(*id) {
-                increment(&self.shared.handle_accounts.counters.revocations);
-                revoked_ids.push(*id);
-            }
-        }
-        self.notify_withdrawn(revoked_ids);
-    }
-
-    /// Tells the client that these handles were withdrawn. Runs in the background, so that a client
-    /// that stops receiving cannot delay revocations.
-    fn notify_withdrawn(self: &Arc<Self>, ids: Vec<u64>) {
-        if ids.is_empty() {
-            return;
-        }
-        let context = self.clone();
-        tokio::spawn(async move {
-            for chunk in ids.chunks(WITHDRAWALS_PER_MESSAGE_MAX) {
-                let handles = chunk.to_vec();
-                if let Err(error) = context.sender.send(&ToClient::Withdrawn { handles }).await {
-                    return tracing::debug!(%error, "failed to notify a client that object handles were withdrawn");
-                }
-            }
-        });
     }
 }

@@ -24,6 +24,7 @@ mod direct;
 mod encryption;
 mod follow_up;
 mod handle_limits;
+mod handle_review;
 mod handle_table;
 mod handles;
 mod listing;

@@ -216,7 +216,9 @@ impl SessionContext {
         let backend = &*self.shared.backend;
         let outcome = match version_selector {
             VersionSelector::Handle(id) => {
-                let version = self.handles.get(id, access.bucket(), key.as_str())?;
+                let version = self
+                    .authorize_handle(id, access.bucket(), key.as_str())
+                    .await?;
                 version.read(backend, &read_request).await?
             }
             _ => read_request.head(backend, access, &key).await?,
@@ -302,7 +304,9 @@ impl SessionContext {
         let backend = &*self.shared.backend;
         let outcome = match version_selector {
             VersionSelector::Handle(id) => {
-                let version = self.handles.get(id, access.bucket(), key.as_str())?;
+                let version = self
+                    .authorize_handle(id, access.bucket(), key.as_str())
+                    .await?;
                 version.read(backend, &read_request).await?
             }
             _ => read_request.get(backend, access, &key).await?,

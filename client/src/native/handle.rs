@@ -30,11 +30,15 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
 use tenfour_types::native::handles::{NO_SUCH_HANDLE, ONE_SIDED_UNAVAILABLE};
 use tenfour_types::native::{self, Conditions, ObjectInfo, Refusal, Retry, Tag};
+use tokio::time::Instant;
 
 /// Maximum size of a request whose data is staged in a buffer of the client's pool.
 const STAGING_BYTES_MAX: usize = 8 << 20;
+/// Minimum time between a gateway's withdrawal of a copy and the attempt to load it again.
+const RELOAD_DELAY: Duration = Duration::from_secs(2);
 
 /// An open version of an object. Clones share the handle, which is closed when the last one is
 /// dropped.
@@ -58,6 +62,8 @@ struct HandleInner {
     /// Whether a load was ever requested, in which case reopening the object loads it again.
     wants_copy: AtomicBool,
     copy: RwLock<Option<Arc<LoadedCopy>>>,
+    /// Set after the copy was withdrawn. The first successful request from then on loads it again.
+    reload_at: RwLock<Option<Instant>>,
     validation_failures: AtomicU64,
 }
 
@@ -173,7 +179,9 @@ impl ObjectHandle {
             let _ = unmap_receiver.await;
             if let Some(inner) = inner.upgrade() {
                 let mut copy = inner.copy.write().unwrap_or_else(PoisonError::into_inner);
-                copy.take_if(|copy| copy.is_withdrawn());
+                if copy.take_if(|copy| copy.is_withdrawn()).is_some() {
+                    replace_locked(&inner.reload_at, Some(Instant::now() + RELOAD_DELAY));
+                }
             }
         });
         Ok(())
@@ -373,6 +381,7 @@ impl ObjectHandle {
             let failure = match result.and_then(|result| result.check_range(&options)) {
                 Ok(Got { bytes, served, .. }) => {
                     client.record_transfer(is_caller_memory, &served, bytes);
+                    self.reload_if_due();
                     return (buffer, Ok(bytes));
                 }
                 Err(failure) => failure,
@@ -385,6 +394,15 @@ impl ObjectHandle {
                 (Ok(()), None) => return (None, Err(Error::Broken)),
                 (Err(error), buffer) => return (buffer, Err(error)),
             }
+        }
+    }
+
+    fn reload_if_due(&self) {
+        let reload_at = *read_lock(&self.inner.reload_at);
+        if reload_at.is_some_and(|time| time <= Instant::now())
+            && replace_locked(&self.inner.reload_at, None).is_some()
+        {
+            tokio::spawn(self.clone().load_if_possible());
         }
     }
 

@@ -43,9 +43,8 @@ impl Gateway {
         let bucket = self.authorize(authorizer).await?.bucket.id;
         let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
         for (position, &(key, range)) in reads.iter().enumerate() {
-            if !matches!(range, ReadRange::Part(_))
-                && let Some((start, end)) = lookup_range(range)
-            {
+            if !matches!(range, ReadRange::Part(_)) {
+                let (start, end) = lookup_range(range).unwrap_or_default();
                 let group = metadata.group_of(bucket, key);
                 let (positions, group_reads) = reads_by_group.entry(group).or_default();
                 let end = end.min(start.saturating_add(LOCATED_BYTES_MAX));

@@ -17,7 +17,7 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_ops::counters::HandleCounters;
 use tenfour_rdma::Provider;
 use tenfour_s3::HttpConfig;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("alice", "alice-secret");
@@ -245,7 +245,7 @@ async fn handles_follow_repacked_objects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_are_revoked_within_a_second_of_losing_permission() {
-    let fixture = Fixture::start(HandleLimits::default()).await;
+    let mut fixture = Fixture::start(HandleLimits::default()).await;
     let content = fixture.store("kept", 1, 5000).await;
     fixture.store("revoked", 2, 5000).await;
     fixture.allow_alice("*", "").await;
@@ -275,14 +275,45 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         .await;
     let condition = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
     fixture.allow_alice("*", condition).await;
-    let handles = fixture.open_in_every_mode(ALICE, "revoked").await;
+    // Far more handles than the gateway reviews in a second.
+    let (keys, options) = (vec!["revoked"; 5000], OpenOptions::default());
+    let results = client.open_many("bucket", &keys, &options).await;
+    let mut handles: Vec<_> = results.into_iter().map(Result::unwrap).collect();
+    handles.push(open(&client, "revoked", true).await);
+    for (provider, is_one_sided, _) in MODES {
+        let client = fixture.server.client(provider, ALICE).await;
+        handles.push(open(&client, "revoked", is_one_sided).await);
+    }
     fixture
         .put_over_http("/bucket/revoked?tagging", tagging("no"))
         .await;
     sleep(Duration::from_secs(1)).await;
-    for handle in &handles {
+    for handle in handles
+        .iter()
+        .rev()
+        .take(5)
+        .chain(handles.iter().step_by(499))
+    {
         assert_eq!(read_error_code(handle).await, "AccessDenied");
     }
+    client.disconnect().await;
+
+    // Without the metadata service, the tags are unknown, so nothing may be read.
+    fixture
+        .put_over_http("/bucket/revoked?tagging", tagging("yes"))
+        .await;
+    let client = fixture.server.client(Provider::Shm, ALICE).await;
+    let handle = open(&client, "revoked", false).await;
+    handle.load().await.unwrap();
+    fixture.cluster.stop_metadata().await;
+    eventually("the copy is withdrawn", || {
+        handle.mode() == ReadMode::Request
+    })
+    .await;
+    sleep(Duration::from_millis(500)).await;
+    let mut data = [0; 1];
+    let result = timeout(Duration::from_secs(1), handle.read_at(0, &mut data)).await;
+    assert!(!matches!(result, Ok(Ok(_))), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -331,8 +362,20 @@ async fn limits_apply_to_each_user_and_end_with_the_session() {
         large.mode() == ReadMode::Request
     })
     .await;
-    assert_reads(&large, &large_content).await;
     assert_reads(&alices_handle, &small_content).await;
+
+    // Once there is memory again, reading reloads the copy.
+    alices_handle.close().await;
+    assert_reads(&large, &large_content).await;
+    let reload = async {
+        while large.mode() != ReadMode::Mapped {
+            large.read_at(0, &mut [0; 1]).await.unwrap();
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), reload).await.unwrap();
+    assert_reads(&large, &large_content).await;
+    let _alices_handle = open(&alice, "small", false).await;
 
     root.disconnect().await;
     let handle_count = || fixture.counter(|counters| &counters.open_handles);

@@ -53,6 +53,7 @@ impl Client {
                 load_lock: tokio::sync::Mutex::default(),
                 wants_copy: AtomicBool::new(false),
                 copy: RwLock::default(),
+                reload_at: RwLock::default(),
                 validation_failures: AtomicU64::new(0),
             }),
         };
@@ -140,7 +141,7 @@ fn reject_version(options: &OpenOptions) -> Result<(), Error> {
 impl ObjectHandle {
     /// Loads the object, and only logs a failure. The future is boxed because loading may reopen
     /// the object, which loads it again.
-    fn load_if_possible(self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    pub(super) fn load_if_possible(self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             if let Err(error) = self.load().await {
                 tracing::debug!(%error, key = self.key(), "failed to load an open object for one-sided reads; reading it with requests instead");

@@ -1,0 +1,164 @@
+//! Ends access through a handle within a second after its user loses read permission.
+//!
+//! That can happen without a configuration change: through a time condition, or a change to the
+//! object's tags or ACL. A request is therefore authorized when it arrives. The gateway does not see
+//! one-sided reads, so it checks all loaded handles periodically, and withdraws the copy of a handle
+//! that it cannot check in time.
+
+use crate::context::SessionContext;
+use crate::handle_table::{HandleEntry, no_such_handle_error};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::counters::increment;
+use tenfour_ops::pinned::{PinnedVersion, refresh_attributes_of};
+use tenfour_ops::rejection::Rejection;
+use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::native::ToClient;
+use tenfour_types::native::handles::WITHDRAWALS_PER_MESSAGE_MAX;
+use tenfour_types::{BucketName, Scaled as _};
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
+
+/// Interval between reviews, and the maximum age of the tags and ACL that authorize a request.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(400);
+/// Time for looking up the tags and ACLs of all loaded handles. Together with `REVIEW_INTERVAL` and
+/// the grace period of grants, it must not exceed a second.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(400);
+/// Number of handles that are authorized between two yields.
+const HANDLES_PER_PAGE: usize = 1024;
+
+impl SessionContext {
+    /// Returns a handle's version for a request, if the user may still read it.
+    pub(super) async fn authorize_handle(
+        &self,
+        id: u64,
+        bucket: &BucketName,
+        key: &str,
+    ) -> Result<Arc<PinnedVersion>, Rejection> {
+        let (backend, version) = (&*self.shared.backend, self.handles.get(id, bucket, key)?);
+        let oldest_lookup = Instant::now().checked_sub(REVIEW_INTERVAL);
+        if oldest_lookup.is_none_or(|since| version.needs_lookup(&backend.config(), since)) {
+            Box::pin(version.refresh_attributes(backend)).await?;
+        }
+        if self.is_denied(&version) {
+            return Err(no_such_handle_error());
+        }
+        Ok(version)
+    }
+
+    fn is_denied(&self, version: &PinnedVersion) -> bool {
+        !version.is_allowed(&*self.shared.backend) && !is_planted(Bug::HandleOutlivesRight)
+    }
+
+    /// Revokes handles whose user has lost read permission, and withdraws access to evicted copies.
+    /// Never returns. The three loops are separate, so that none delays another.
+    pub(super) async fn review_handles(
+        self: Arc<Self>,
+        mut config_updates: watch::Receiver<Arc<Config>>,
+    ) {
+        let review_on_config_change = async {
+            while config_updates.changed().await.is_ok() {
+                // Loaded handles come first, because requests check the others anyway.
+                self.revoke_denied(&self.handles.loaded()).await;
+                self.revoke_denied(&self.handles.page(0, usize::MAX)).await;
+            }
+        };
+        tokio::join!(
+            review_on_config_change,
+            self.review_loaded_handles(),
+            self.review_unloaded_handles()
+        );
+    }
+
+    async fn review_loaded_handles(self: &Arc<Self>) {
+        let backend = &*self.shared.backend;
+        loop {
+            self.handles.wait_until_not_empty().await;
+            let (started_at, next_review) = (Instant::now(), sleep(REVIEW_INTERVAL));
+            self.notify_withdrawn(self.handles.release_evicted_copies());
+            let handles = self.handles.loaded();
+            let config = backend.config();
+            self.refresh_attributes(&handles, &config, started_at).await;
+            let mut unchecked_ids = Vec::new();
+            for (id, version) in &handles {
+                if version.needs_lookup(&config, started_at) && self.handles.release_copy(*id) {
+                    unchecked_ids.push(*id);
+                }
+            }
+            self.notify_withdrawn(unchecked_ids);
+            self.revoke_denied(&handles).await;
+            drop((handles, config));
+            next_review.await;
+        }
+    }
+
+    /// Reviews a page of handles in each interval. This closes idle handles that their user may no
+    /// longer read, and keeps the tags and ACLs current for the time when a version is deleted.
+    async fn review_unloaded_handles(self: &Arc<Self>) {
+        let (mut cursor, mut round_end_id) = (0, 0);
+        loop {
+            self.handles.wait_until_not_empty().await;
+            // Loaded handles are looked up during this pause, and so need no second lookup.
+            let paused_at = Instant::now();
+            sleep(REVIEW_INTERVAL).await;
+            // A round ends with the handles that were open at its start. Otherwise a client that
+            // keeps opening objects would keep its older handles from being reviewed again.
+            if cursor == 0 {
+                round_end_id = self.handles.last_id();
+            }
+            let page = self.handles.page(cursor, HANDLES_PER_PAGE);
+            let page_end_id = page.get(HANDLES_PER_PAGE - 1).map(|(id, _)| *id);
+            cursor = page_end_id.filter(|id| *id < round_end_id).unwrap_or(0);
+            let config = self.shared.backend.config();
+            self.refresh_attributes(&page, &config, paused_at).await;
+            self.revoke_denied(&page).await;
+        }
+    }
+
+    /// Looks up the tags and ACLs that authorization needs, unless that was done after `since`.
+    async fn refresh_attributes(&self, handles: &[HandleEntry], config: &Config, since: Instant) {
+        let mut versions: Vec<&PinnedVersion> = Vec::new();
+        for (_, version) in handles {
+            if version.needs_lookup(config, since) {
+                versions.push(version);
+            }
+        }
+        let refresh = Box::pin(refresh_attributes_of(&*self.shared.backend, versions));
+        if timeout(LOOKUP_TIMEOUT.scaled(), refresh).await.is_err() {
+            tracing::debug!("timed out looking up the tags and ACLs of open objects");
+        }
+    }
+
+    async fn revoke_denied(self: &Arc<Self>, handles: &[HandleEntry]) {
+        for page in handles.chunks(HANDLES_PER_PAGE) {
+            let mut revoked_ids = Vec::new();
+            for (id, version) in page {
+                if self.is_denied(version) && self.handles.remove(*id) {
+                    increment(&self.shared.handle_accounts.counters.revocations);
+                    revoked_ids.push(*id);
+                }
+            }
+            self.notify_withdrawn(revoked_ids);
+            yield_now().await;
+        }
+    }
+
+    /// Tells the client to stop one-sided reads through these handles. Runs in the background, so
+    /// that a client that stops receiving cannot delay revocations.
+    fn notify_withdrawn(self: &Arc<Self>, ids: Vec<u64>) {
+        if ids.is_empty() {
+            return;
+        }
+        let context = self.clone();
+        tokio::spawn(async move {
+            for chunk in ids.chunks(WITHDRAWALS_PER_MESSAGE_MAX) {
+                let handles = chunk.to_vec();
+                if let Err(error) = context.sender.send(&ToClient::Withdrawn { handles }).await {
+                    return tracing::debug!(%error, "failed to notify a client that object handles were withdrawn");
+                }
+            }
+        });
+    }
+}
