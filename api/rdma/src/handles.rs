@@ -28,6 +28,9 @@ pub(super) fn validate_selector(
     operation: &Operation,
 ) -> Result<(), Rejection> {
     let is_valid = match (selector, operation) {
+        (VersionSelector::Open(None), Operation::GetMany { destination, .. }) => {
+            destination.is_none()
+        }
         (VersionSelector::Open(_), operation) => matches!(operation, Operation::Head(_)),
         (VersionSelector::Handle(_), operation) => matches!(
             operation,
@@ -42,8 +45,8 @@ pub(super) fn validate_selector(
 }
 
 fn invalid_selector_error() -> Rejection {
-    let message = "A handle is opened by Head with ?open. Only Head, Get, Load and Close use it, \
-                   with ?handle=ID.";
+    let message = "A handle is opened by Head or GetMany with ?open. Only Head, Get, Load and \
+                   Close use it, with ?handle=ID.";
     Rejection::new("InvalidRequest", message)
 }
 

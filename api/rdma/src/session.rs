@@ -454,6 +454,9 @@ impl SessionContext {
                 let request = (read, destination, uses_crc64);
                 return Box::pin(self.get(&access, (&key, version_selector), request, state)).await;
             }
+            Operation::GetMany { count, .. } if version_selector == VersionSelector::Open(None) => {
+                Box::pin(self.open_many(&access, count, state)).await
+            }
             Operation::GetMany { count, destination } => {
                 Box::pin(self.get_many(&access, version_selector, count, destination, state)).await
             }

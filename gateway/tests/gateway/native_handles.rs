@@ -17,6 +17,7 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_ops::counters::HandleCounters;
 use tenfour_rdma::Provider;
 use tenfour_s3::HttpConfig;
+use tenfour_types::Level;
 use tokio::time::{sleep, timeout};
 
 const ROOT: (&str, &str) = ("root", "secret");
@@ -54,6 +55,11 @@ impl Fixture {
         };
         cluster.run_command(ClusterCommand::PutUser { user }).await;
         let gateway = cluster.gateway_with(gateway_config).await;
+        gateway
+            .metadata()
+            .require_level(Level::NEWEST)
+            .await
+            .unwrap();
         let http_config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
@@ -219,10 +225,13 @@ async fn handles_follow_repacked_objects() {
     fixture.store("other", 1, 1).await;
     let client = fixture.server.client(Provider::Shm, ROOT).await;
     let options = OpenOptions::default();
+    let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
+    let initial_lookup_count = lookup_count();
     let handles = client
         .open_prefix("bucket", "images/", &options)
         .await
         .unwrap();
+    assert_eq!(lookup_count() - initial_lookup_count, 1, "one batch");
     assert_eq!(handles.len(), contents.len());
     let mut moved_count = 0;
     for group in fixture.gateway.metadata().index_groups() {
@@ -347,11 +356,10 @@ async fn limits_apply_to_each_user_and_end_with_the_session() {
     let results = root
         .open_many("bucket", &["missing", "empty", "empty"], &options)
         .await;
-    let mut codes: Vec<_> = results
+    let codes: Vec<_> = results
         .iter()
         .map(|result| result.as_ref().err()?.code())
         .collect();
-    codes[1..].sort();
     assert_eq!(codes, [Some("NoSuchKey"), None, Some("TooManyHandles")]);
 
     // Root holds more memory than alice needs, so its copy is evicted.

@@ -4,6 +4,7 @@
 //! request. An error that fails the whole batch is recorded as one request.
 
 mod get;
+mod open;
 mod put;
 
 use crate::context::{RequestState, SessionContext};

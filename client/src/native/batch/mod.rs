@@ -124,7 +124,7 @@ fn check_item_count(count: usize) -> Result<(), Error> {
 impl Client {
     /// Returns whether the link's gateway supports batches. The first call probes the gateway, and
     /// the result is cached.
-    async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, Failure> {
+    pub(super) async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, Failure> {
         let probe = || async {
             let request = object_request(PROBE_RESOURCE, "", Operation::Head(Read::default()));
             match self.send_simple_request(link, request, false).await {

@@ -2,7 +2,7 @@
 //! the gateway cannot pin versions.
 
 use crate::native::error::{Error, Failure, unexpected_response};
-use crate::native::link::{Link, RequestGrants};
+use crate::native::link::{Event, Link, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::retry::{RetrySafety, RetryState};
 use crate::native::versions::{is_unsupported_by_gateway, translate_unsupported_error};
@@ -10,9 +10,15 @@ use crate::native::{Client, GetOptions, Route};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tenfour_types::limits::KEY_BYTES_MAX;
+use tenfour_types::native::batch::{ReadItem, split_into_messages};
 use tenfour_types::native::{
-    Conditions, HandleOperation, ObjectInfo, Operation, Request, Response, VersionSelector,
+    Conditions, HandleOperation, ObjectInfo, Operation, Range, Request, Response, ToGateway,
+    VersionSelector,
 };
+
+/// The result of opening one object of a batch.
+pub(super) type OpenedItem = Result<(SessionPin, ObjectInfo), Failure>;
 
 pub(super) enum Binding {
     Pinned(SessionPin),
@@ -123,10 +129,73 @@ impl SessionPin {
         let bucket = VersionSelector::split(&request.bucket).0.to_owned();
         let key = request.key.clone();
         let (response, _) = client.send_simple_request(&link, request, false).await?;
+        Self::from_response(&client, link, (&bucket, key), response)
+    }
+
+    /// Opens a batch of objects with one request, and returns a result for each key. Returns `None`
+    /// if the keys must be opened one by one.
+    pub(super) async fn open_batch(
+        client: Client,
+        bucket: String,
+        keys: Vec<String>,
+    ) -> Result<Option<Vec<OpenedItem>>, Failure> {
+        let Route::Rdma(link) = client.route().await? else {
+            return Ok(None);
+        };
+        // An invalid key might not fit in a message.
+        let has_invalid_key = keys.iter().any(|key| key.len() > KEY_BYTES_MAX);
+        if has_invalid_key || !client.supports_batches(&link).await? {
+            return Ok(None);
+        }
+        let operation = Operation::GetMany {
+            count: keys.len() as u32,
+            destination: None,
+        };
+        let messages = split_into_messages(keys.iter().map(|key| ReadItem {
+            key: key.clone(),
+            range: Range::All,
+        }));
+        let resource = VersionSelector::Open(None).append_to(&bucket);
+        let mut call = link.register_call(RequestGrants::default()).await?;
+        call.send(object_request(&resource, "", operation)).await?;
+        for items in messages {
+            let message = ToGateway::ReadItems { id: call.id, items };
+            // After a failure the connection is broken, which the next event reports.
+            if call.send_followup(&message).await.is_err() {
+                break;
+            }
+        }
+        let (mut keys, mut results) = (keys.into_iter(), Vec::new());
+        let reply = loop {
+            match call.next_event(client.response_timeout(0)).await {
+                Event::ItemResults(items) => {
+                    for (item, key) in items.into_iter().zip(&mut keys) {
+                        results.push(item.result.map_err(Failure::from).and_then(|response| {
+                            Self::from_response(&client, link.clone(), (&bucket, key), response)
+                        }));
+                    }
+                }
+                Event::Reply(reply) => break reply,
+                Event::Broken(_) => return Err(Failure::connection_broken(false)),
+                _ => {}
+            }
+        };
+        match reply.result? {
+            Response::BatchDone if keys.next().is_none() => Ok(Some(results)),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    fn from_response(
+        client: &Client,
+        link: Arc<Link>,
+        (bucket, key): (&str, String),
+        response: Response,
+    ) -> Result<(Self, ObjectInfo), Failure> {
         let Response::Opened { handle, object } = response else {
             return Err(unexpected_response());
         };
-        let resource = VersionSelector::Handle(handle).append_to(&bucket);
+        let resource = VersionSelector::Handle(handle).append_to(bucket);
         let pin = Self {
             link,
             id: handle,

@@ -1,16 +1,17 @@
 //! Opens objects, and opens a handle's version again after its session has ended.
 
-use super::binding::{Binding, is_version_gone};
+use super::binding::{Binding, OpenedItem, SessionPin, is_version_gone};
 use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
 use crate::native::{Client, Error, ListOptions};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
-use tenfour_types::native::{self, Conditions, Entry};
+use tenfour_types::native::batch::BATCH_ITEMS_MAX;
+use tenfour_types::native::{self, Conditions, Entry, ObjectInfo};
 use tokio::task::JoinSet;
 
-/// Maximum number of objects that one call opens concurrently. This leaves half of a connection's
-/// request limit for other calls.
+/// Maximum number of objects that one call loads or opens individually at the same time. This leaves
+/// half of a connection's request limit for other calls.
 const CONCURRENT_OPENS: usize = native::REQUESTS_MAX / 2;
 
 /// Options for opening objects.
@@ -39,8 +40,17 @@ impl Client {
         options: &OpenOptions,
     ) -> Result<ObjectHandle, Error> {
         let version = options.version.as_deref();
-        let (binding, object) =
-            Binding::open(self, (bucket, key), version, Conditions::default()).await?;
+        let opened = Binding::open(self, (bucket, key), version, Conditions::default()).await?;
+        Ok(self.finish_opening((bucket, key), opened, options).await)
+    }
+
+    /// Creates the handle, and loads its object if the options ask for that.
+    async fn finish_opening(
+        &self,
+        (bucket, key): (&str, &str),
+        (binding, object): (Binding, ObjectInfo),
+        options: &OpenOptions,
+    ) -> ObjectHandle {
         let handle = ObjectHandle {
             inner: Arc::new(HandleInner {
                 client: self.clone(),
@@ -60,11 +70,11 @@ impl Client {
         if options.one_sided {
             handle.clone().load_if_possible().await;
         }
-        Ok(handle)
+        handle
     }
 
-    /// Opens several objects concurrently, and returns a result for each key, in order. The handles
-    /// are not a snapshot.
+    /// Opens several objects, with one request for every 1,024 keys, and returns a result for each
+    /// key, in order. The handles are not a snapshot.
     pub async fn open_many(
         &self,
         bucket: &str,
@@ -74,13 +84,51 @@ impl Client {
         if let Err(error) = reject_version(options) {
             return vec![Err(error); keys.len()];
         }
+        let keys: Vec<String> = keys.iter().map(|key| key.as_ref().to_owned()).collect();
+        let mut results = Vec::with_capacity(keys.len());
+        for batch_keys in keys.chunks(BATCH_ITEMS_MAX) {
+            // Open in a separate task. If the call is cancelled, the task still receives the handles
+            // and closes them.
+            let batch =
+                SessionPin::open_batch(self.clone(), bucket.to_owned(), batch_keys.to_vec());
+            // If the batch fails as a whole, single opens retry it or report the error.
+            let items = match tokio::spawn(batch).await {
+                Ok(Ok(Some(items))) => items,
+                _ => Vec::new(),
+            };
+            results.extend(self.finish_batch(bucket, batch_keys, items, options).await);
+        }
+        results
+    }
+
+    /// Turns a batch's items into handles. Opens a key individually if it has no item, or if its item
+    /// failed with a retryable error.
+    async fn finish_batch(
+        &self,
+        bucket: &str,
+        keys: &[String],
+        items: Vec<OpenedItem>,
+        options: &OpenOptions,
+    ) -> Vec<Result<ObjectHandle, Error>> {
         let mut results = vec![Err(Error::Broken); keys.len()];
-        let (mut tasks, mut next_index) = (JoinSet::new(), 0);
+        let (mut tasks, mut items, mut next_index) = (JoinSet::new(), items.into_iter(), 0);
         loop {
             while tasks.len() < CONCURRENT_OPENS && next_index < keys.len() {
                 let (client, options, index) = (self.clone(), options.clone(), next_index);
-                let (bucket, key) = (bucket.to_owned(), keys[index].as_ref().to_owned());
-                tasks.spawn(async move { (index, client.open(&bucket, &key, &options).await) });
+                let (bucket, key, item) = (bucket.to_owned(), keys[index].clone(), items.next());
+                tasks.spawn(async move {
+                    let result = match item {
+                        Some(Ok((pin, object))) => {
+                            let opened = (Binding::Pinned(pin), object);
+                            Ok(client
+                                .finish_opening((&bucket, &key), opened, &options)
+                                .await)
+                        }
+                        Some(Err(failure)) if !failure.error.is_retryable() => Err(failure.error),
+                        _ => client.open(&bucket, &key, &options).await,
+                    };
+                    (index, result)
+                });
                 next_index += 1;
             }
             match tasks.join_next().await {

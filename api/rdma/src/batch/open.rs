@@ -1,0 +1,87 @@
+//! Handles `GetMany` with the selector `?open`, which opens a handle for each item.
+
+use super::bounded_key;
+use crate::context::{RequestState, SessionContext};
+use crate::encryption::with_customer_key_conditions;
+use crate::follow_up::FollowUp;
+use crate::objects::{access_request_for_operation, object_key};
+use tenfour_ops::batch::{self, BatchRead};
+use tenfour_ops::rejection::{Rejection, slow_down};
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::ReadRange;
+use tenfour_types::Headers;
+use tenfour_types::native::batch::{ItemResult, ReadItem};
+use tenfour_types::native::{Operation, Range, Read, Refusal, Request, Response, VersionSelector};
+
+impl SessionContext {
+    pub(crate) async fn open_many(
+        &self,
+        access: &AccessRequest,
+        count: u32,
+        state: &mut RequestState,
+    ) -> Result<Response, Rejection> {
+        let _permit = self.admit_batch(VersionSelector::None, count)?;
+        let extract_items = |follow_up| match follow_up {
+            FollowUp::ReadItems(items) => Some(items),
+            _ => None,
+        };
+        let items = self.receive_items(state, count, extract_items).await?;
+        if items.iter().any(|item| item.range != Range::All) {
+            let message = "A handle covers a whole object, so it is opened without a range.";
+            return Err(Rejection::new("InvalidArgument", message));
+        }
+        let (mut item_states, mut reads) = (Vec::new(), Vec::new());
+        for (position, item) in items.into_iter().enumerate() {
+            let (item_state, read) = self.start_open((access, state), position, item);
+            item_states.push(item_state);
+            reads.push(read);
+        }
+        let backend = &*self.shared.backend;
+        let objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
+        let mut results = Vec::with_capacity(reads.len());
+        for ((object, read), item_state) in objects.into_iter().zip(reads).zip(item_states) {
+            let result = object.and_then(|object| {
+                // An import must copy this object first, which could delay the batch for minutes.
+                // The client repeats the item as a single open.
+                if object.is_passed_through() {
+                    return Err(slow_down());
+                }
+                let read = read?;
+                self.add_handle(&read.access, read.key, object, state.started_at)
+            });
+            self.finish_item(&item_state, &result);
+            results.push(ItemResult {
+                offset_or_size: 0,
+                result: result.map_err(Refusal::from),
+            });
+        }
+        self.send_results(state.id, results).await?;
+        Ok(Response::BatchDone)
+    }
+
+    fn start_open(
+        &self,
+        (batch_access, batch_state): (&AccessRequest, &RequestState),
+        position: usize,
+        item: ReadItem,
+    ) -> (RequestState, Result<BatchRead, Rejection>) {
+        let request = Request {
+            bucket: VersionSelector::Open(None).append_to(batch_access.bucket().as_str()),
+            key: bounded_key(item.key),
+            expected_owner: None,
+            operation: Operation::Head(Read::default()),
+        };
+        let (state, access) = self.start_item((batch_access, batch_state), position, &request);
+        let read = access.and_then(|access| {
+            let (key, version, headers) = (&request.key, VersionSelector::None, Headers::default());
+            let access =
+                access_request_for_operation(&access, "GetObject", Some(key), version, &headers);
+            Ok(BatchRead {
+                access: with_customer_key_conditions(access, batch_state.customer_key.as_ref()),
+                key: object_key(key)?,
+                range: ReadRange::All,
+            })
+        });
+        (state, read)
+    }
+}
