@@ -1,8 +1,9 @@
-//! Tests open objects against real processes: a paused gateway, a killed gateway, and `status`.
+//! Tests open objects against real processes: a paused, a killed and an old gateway, `status` and
+//! metrics.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, first_free_port, send_signal, tenfour_binary,
+    TestCluster, TestDirectory, block_on, first_free_port, http_get, send_signal, tenfour_binary,
 };
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use tokio::time::{sleep, timeout};
 const OBJECT_BYTES: u64 = 3 << 20;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-async fn open(cluster: &TestCluster, provider: Provider) -> ObjectHandle {
+/// Stores the object `model` in the bucket `models`, and connects to the first gateway.
+async fn store_and_connect(cluster: &TestCluster, provider: Provider) -> Client {
     let bucket = cluster.client(0, "models");
     bucket.create_bucket().await.unwrap();
     bucket
@@ -30,7 +32,11 @@ async fn open(cluster: &TestCluster, provider: Provider) -> ObjectHandle {
     config.endpoints = endpoints
         .filter(|endpoint| endpoint.provider() == provider)
         .collect();
-    let client = Client::connect(config).await.unwrap();
+    Client::connect(config).await.unwrap()
+}
+
+async fn open(cluster: &TestCluster, provider: Provider) -> ObjectHandle {
+    let client = store_and_connect(cluster, provider).await;
     let handle = client
         .open("models", "model", &OpenOptions::default())
         .await
@@ -48,6 +54,54 @@ async fn assert_reads(handle: &ObjectHandle) {
         assert!(content.matches(offset, &data), "at {offset}");
     }
     assert_eq!(handle.validation_failures(), 0);
+}
+
+/// Checks that handles fall back to conditional GETs if the first gateway predates them.
+pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
+    let client = store_and_connect(cluster, Provider::Shm).await;
+    let options = OpenOptions {
+        one_sided: true,
+        ..OpenOptions::default()
+    };
+    let results = client
+        .open_many("models", &["model", "missing"], &options)
+        .await;
+    assert_eq!(results[1].as_ref().unwrap_err().code(), Some("NoSuchKey"));
+    let handle = results[0].as_ref().unwrap();
+    assert_eq!(handle.mode(), ReadMode::Unpinned);
+    assert_reads(handle).await;
+    let error = handle.load().await.unwrap_err();
+    assert_eq!(error.code(), Some("OneSidedUnavailable"));
+
+    let bucket = cluster.client(0, "models");
+    bucket.put("model", Pattern::new(2, 100)).await.unwrap();
+    let error = handle.read_at(0, &mut [0; 1]).await.unwrap_err();
+    assert_eq!(error.code(), Some("StaleHandle"));
+    client.disconnect().await;
+}
+
+/// Checks the exported metrics of a gateway that has opened and loaded one object.
+fn assert_metrics_of_one_handle(cluster: &TestCluster) {
+    let (_exporter, address) = cluster.start_exporter();
+    let page = http_get(&address, "/metrics");
+    // A copy has 12 bytes of checksums for each KiB.
+    let loaded_bytes = OBJECT_BYTES + OBJECT_BYTES / 1024 * 12;
+    for (name, expected) in [
+        ("open_handles", 1),
+        ("open_pinned_bytes", OBJECT_BYTES),
+        ("open_loaded_bytes", loaded_bytes),
+        ("handles_opened_total", 1),
+        ("handles_rejected_total", 0),
+        ("handles_revoked_total", 0),
+        ("copies_loaded_total", 1),
+        ("copies_declined_total", 0),
+        ("copies_evicted_total", 0),
+    ] {
+        let series = format!("tenfour_gateway_{name}{{gateway=\"gateway-1\"}} ");
+        let text = page.lines().find_map(|line| line.strip_prefix(&series));
+        let value = text.map(|text| text.parse::<f64>().unwrap());
+        assert_eq!(value, Some(expected as f64), "{name}");
+    }
 }
 
 async fn assert_reads_while_paused(cluster: &TestCluster, handle: &ObjectHandle, mode: ReadMode) {
@@ -91,6 +145,7 @@ fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
             text.contains("1 of 65536 handles, 3MiB of")
         })
         .await;
+        assert_metrics_of_one_handle(&cluster);
         assert_reads_while_paused(&cluster, &handle, ReadMode::Mapped).await;
 
         send_signal(&cluster.pids("gateway"), "-KILL");

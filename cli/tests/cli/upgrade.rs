@@ -9,6 +9,7 @@ use crate::common::{
     TestCluster, TestDirectory, block_on, eventually, first_free_port, installed_tool, send_signal,
     tenfour_binary,
 };
+use crate::handles::assert_fallback_on_old_gateway;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
@@ -639,6 +640,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             }
         };
 
+        assert_fallback_on_old_gateway(&cluster).await;
         tag_bucket("before").await;
         assert_batches_work(&cluster, &rdma_address, "before").await;
         for name in all_processes_but_last {

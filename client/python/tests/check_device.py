@@ -19,7 +19,7 @@ import time
 
 import harness
 import numpy as np
-from harness import check, eventually, is_let_go, raises
+from harness import Stopped, check, eventually, is_let_go, raises
 
 harness.CHECKS.clear()
 BUCKET = "device"
@@ -128,6 +128,17 @@ def kept_memory_is_bounded(world):
         eventually("more than may be kept is not", lambda: client.counters()["held_bytes"] <= 300_000)
         for number, source in enumerate(sources):
             assert client.get_object(BUCKET, f"bounded/{number}") == source
+
+
+@check
+def handles_read_while_the_gateway_is_paused(world):
+    data = pattern(4, 3 << 20)
+    world.client.put_object(BUCKET, "open", data)
+    with world.client.open(BUCKET, "open", one_sided=True) as handle, Stopped(world.cluster.gateway()):
+        assert handle.mode == "rdma-read"
+        assert handle.read(9, 4096) == handle.view(9, 4096) == data[9:4105]
+        array = np.zeros(len(data) - 8, np.uint8)
+        assert handle.read_into(8, array) == array.size and array.tobytes() == data[8:]
 
 
 @check

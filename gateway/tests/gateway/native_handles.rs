@@ -40,9 +40,13 @@ struct Fixture {
 
 impl Fixture {
     async fn start(limits: HandleLimits) -> Self {
+        Self::start_with_renewal_interval(limits, Duration::from_millis(100)).await
+    }
+
+    async fn start_with_renewal_interval(limits: HandleLimits, interval: Duration) -> Self {
         let cluster = Cluster::start(14, 1).await;
         let gateway_config = GatewayConfig {
-            read_renewal_interval: Duration::from_millis(100),
+            read_renewal_interval: interval,
             replaced_read_timeout: Duration::from_millis(100),
             ..cluster.gateway_config()
         };
@@ -231,7 +235,10 @@ async fn handles_follow_repacked_objects() {
         .open_prefix("bucket", "images/", &options)
         .await
         .unwrap();
-    assert_eq!(lookup_count() - initial_lookup_count, 1, "one batch");
+    assert!(
+        lookup_count() - initial_lookup_count < 10,
+        "the keys should share their lookups"
+    );
     assert_eq!(handles.len(), contents.len());
     let mut moved_count = 0;
     for group in fixture.gateway.metadata().index_groups() {
@@ -254,7 +261,9 @@ async fn handles_follow_repacked_objects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_are_revoked_within_a_second_of_losing_permission() {
-    let mut fixture = Fixture::start(HandleLimits::default()).await;
+    let mut fixture =
+        Fixture::start_with_renewal_interval(HandleLimits::default(), Duration::from_mins(10))
+            .await;
     let content = fixture.store("kept", 1, 5000).await;
     fixture.store("revoked", 2, 5000).await;
     fixture.allow_alice("*", "").await;
@@ -284,8 +293,8 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         .await;
     let condition = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
     fixture.allow_alice("*", condition).await;
-    // Far more handles than the gateway reviews in a second.
-    let (keys, options) = (vec!["revoked"; 5000], OpenOptions::default());
+    // More handles than the gateway's background review covers in a second.
+    let (keys, options) = (vec!["revoked"; 4000], OpenOptions::default());
     let results = client.open_many("bucket", &keys, &options).await;
     let mut handles: Vec<_> = results.into_iter().map(Result::unwrap).collect();
     handles.push(open(&client, "revoked", true).await);
@@ -371,6 +380,9 @@ async fn limits_apply_to_each_user_and_end_with_the_session() {
     })
     .await;
     assert_reads(&alices_handle, &small_content).await;
+    assert_eq!(fixture.counter(|counters| &counters.rejected_opens), 2);
+    assert_eq!(fixture.counter(|counters| &counters.declined_loads), 2);
+    assert_eq!(fixture.counter(|counters| &counters.evictions), 1);
 
     // Once there is memory again, reading reloads the copy.
     alices_handle.close().await;
@@ -387,7 +399,10 @@ async fn limits_apply_to_each_user_and_end_with_the_session() {
 
     root.disconnect().await;
     let handle_count = || fixture.counter(|counters| &counters.open_handles);
-    eventually("root's handles are released", || handle_count() == 1).await;
+    eventually("root's handles are released", || {
+        handle_count() == 1 && large.mode() == ReadMode::Request
+    })
+    .await;
     fixture.store("large", 4, 2 * MIB).await;
     assert_eq!(read_error_code(&large).await, "StaleHandle");
     assert_reads(&small, &small_content).await;

@@ -96,14 +96,17 @@ impl Client {
                 Ok(Ok(Some(items))) => items,
                 _ => Vec::new(),
             };
-            results.extend(self.finish_batch(bucket, batch_keys, items, options).await);
+            results.extend(
+                self.finish_opening_batch(bucket, batch_keys, items, options)
+                    .await,
+            );
         }
         results
     }
 
     /// Turns a batch's items into handles. Opens a key individually if it has no item, or if its item
     /// failed with a retryable error.
-    async fn finish_batch(
+    async fn finish_opening_batch(
         &self,
         bucket: &str,
         keys: &[String],
