@@ -20,9 +20,9 @@ pub use mapped::MappedRange;
 
 use pyo3::buffer::PyUntypedBuffer;
 use pyo3::exceptions::{PyBufferError, PyMemoryError, PyTypeError};
-use pyo3::ffi;
 use pyo3::prelude::{Bound, Py, PyAny, PyAnyMethods, PyErr, PyResult, PyTypeMethods, Python};
 use pyo3::types::{PyBytes, PyMemoryView};
+use pyo3::{ffi, intern};
 use std::ops::Range;
 use std::ptr::NonNull;
 use tenfour_client::native::{Buffer, CudaMemory, Error, Frozen, HostMemory, HostRegion};
@@ -115,7 +115,7 @@ impl PythonMemory {
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let py = object.py();
         let view = PyMemoryView::from(object).map_err(|error| not_a_buffer_error(object, error))?;
-        let view = match view.getattr("ndim")?.extract::<usize>()? {
+        let view = match view.getattr(intern!(py, "ndim"))?.extract::<usize>()? {
             // A zero-dimensional view has no shape, but pyo3 requires one. Cast the view to bytes.
             0 => view.call_method1("cast", ("B",))?,
             _ => view.into_any(),

@@ -108,6 +108,11 @@ def handles_read_any_range(world):
                     expected, array = DATA[offset : offset + length], np.zeros(length, np.uint8)
                     assert handle.read(offset, length) == handle.view(offset, length) == expected
                     assert array[: handle.read_into(offset, array)].tobytes() == expected
+                for array in np.zeros((8, 4), np.float16, "F"), np.zeros((), np.complex64), np.zeros(8, "M8[s]"), np.zeros(8, ">i4"):
+                    assert handle.read_into(3, array) == array.nbytes and array.tobytes("A") == DATA[3 : 3 + array.nbytes]
+                raises(TypeError, handle.read_into, 0, np.zeros(8, object))
+                raises(BufferError, handle.read_into, 0, np.zeros(8)[::2])
+                raises(ValueError, handle.read_into, -1, bytearray(1))
                 raises(ValueError, handle.read, -1)
                 raises(BufferError, handle.read_into, 0, b"read-only")
                 raises(TypeError, pickle.dumps, handle)

@@ -51,7 +51,8 @@ class ObjectHandle:
 
     def read_into(self, offset: int, buffer: Buffer | Array | DeviceArray | CudaArray) -> int:
         """Fills a contiguous buffer or GPU array from ``offset``. Returns the number of bytes read, which is less only at the end of the object."""
-        _check_range(offset, None)
+        if offset < 0:
+            raise ValueError(f"offset must not be negative, got {offset}")
         return self._native.read_into(offset, as_memory(buffer))
 
     def view(self, offset: int = 0, length: int | None = None) -> memoryview:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -66,7 +67,12 @@ def as_bytes(array: Any) -> Any:
 
 
 def as_memory(buffer: Any) -> Any:
-    """An array whose dtype the buffer protocol has no word for, such as times, is as good as its bytes."""
+    """Returns an array as its bytes if the buffer protocol cannot describe its dtype, such as datetimes, and any other buffer unchanged."""
+    # Plain numeric arrays skip the checks below, which take longer than a small one-sided read.
+    if type(buffer) is getattr(sys.modules.get("numpy"), "ndarray", None):
+        dtype = buffer.dtype
+        if dtype.isbuiltin == 1 and dtype.kind in "biufc" and buffer.ndim and buffer.size:
+            return buffer
     if hasattr(buffer, "__array_interface__"):
         np = numpy()
         refuse_masked(buffer)
