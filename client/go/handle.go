@@ -134,16 +134,12 @@ func (client *Client) Open(ctx context.Context, bucket, key string, options *Ope
 	return client.open(ctx, bucket, key, options)
 }
 
-// OpenMany opens objects concurrently, and returns a result for each key, in order.
+// OpenMany opens any number of objects, and returns a result for each key, in order.
 func (client *Client) OpenMany(ctx context.Context, bucket string, keys []string, options *OpenOptions) ([]OpenResult, error) {
 	if err := rejectVersion(options); err != nil {
 		return nil, err
 	}
-	results := make([]OpenResult, len(keys))
-	concurrently(len(keys), func(index int) {
-		results[index].Handle, results[index].Err = client.Open(ctx, bucket, keys[index], options)
-	})
-	return results, nil
+	return client.openMany(ctx, bucket, keys, options != nil && options.OneSided)
 }
 
 // OpenPrefix opens all objects whose keys start with prefix, in key order. It skips objects that are deleted meanwhile; any other failure closes

@@ -19,6 +19,14 @@ func (client *Client) open(ctx context.Context, bucket, key string, options *Ope
 	return &Handle{Key: key, Object: object, client: client, source: handleSource{bucket, options.VersionID}}, nil
 }
 
+func (client *Client) openMany(ctx context.Context, bucket string, keys []string, _ bool) ([]OpenResult, error) {
+	results := make([]OpenResult, len(keys))
+	concurrently(len(keys), func(index int) {
+		results[index].Handle, results[index].Err = client.Open(ctx, bucket, keys[index], nil)
+	})
+	return results, nil
+}
+
 func (handle *Handle) read(ctx context.Context, into []byte, offset int64) error {
 	if len(into) == 0 {
 		return nil

@@ -27,6 +27,35 @@ func (client *Client) open(ctx context.Context, bucket, key string, options *Ope
 	return &Handle{Key: key, Object: shown(C.tenfour_handle_object(source)), client: client, source: source}, nil
 }
 
+func (client *Client) openMany(ctx context.Context, bucket string, keys []string, oneSided bool) ([]OpenResult, error) {
+	var args arguments
+	defer args.free()
+	// One more, so that an empty list has an address.
+	cKeys := make([]*C.char, len(keys)+1)
+	for index, key := range keys {
+		cKeys[index] = args.name(key)
+	}
+	cBucket := args.name(bucket)
+	cOptions := C.tenfour_open_options{struct_size: C.sizeof_tenfour_open_options, one_sided: C.bool(oneSided)}
+	var batch *C.tenfour_batch
+	err := client.do(ctx, &args, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_open_many(client.c, cBucket, &cKeys[0], C.size_t(len(keys)), &cOptions, &batch, call)
+	})
+	if err != nil {
+		return nil, err
+	}
+	defer C.tenfour_batch_free(batch)
+	results := make([]OpenResult, len(keys))
+	for index, result := range unsafe.Slice(batch.results, int(batch.count)) {
+		if result.error != nil {
+			results[index].Err = toError(ctx, result.error)
+		} else {
+			results[index].Handle = &Handle{Key: keys[index], Object: toObject(result.object), client: client, source: result.handle}
+		}
+	}
+	return results, nil
+}
+
 func (handle *Handle) read(ctx context.Context, into []byte, offset int64) error {
 	data := start(into)
 	return handle.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {

@@ -279,7 +279,7 @@ typedef struct tenfour_view {
 
 TENFOUR_RESULT tenfour_error *tenfour_open(tenfour_client *client, const char *bucket, const char *key, const tenfour_open_options *options,
                                            tenfour_handle **handle, tenfour_call *call);
-/* Opens any number of objects concurrently, with a result for each key. */
+/* Opens any number of objects, in batches, with a result for each key. */
 TENFOUR_RESULT tenfour_error *tenfour_open_many(tenfour_client *client, const char *bucket, const char *const *keys, size_t count,
                                                 const tenfour_open_options *options, tenfour_batch **batch, tenfour_call *call);
 /* Opens all objects whose keys start with `prefix`, in key order, or fails as a whole. */
