@@ -84,7 +84,8 @@ struct Usage {
 }
 
 impl Usage {
-    /// Adds the usage of the processes so far, multiplied by `sign`.
+    /// Adds the cumulative usage of the processes, multiplied by `sign`. To measure a run, call
+    /// this with -1 before it and with 1 after it.
     fn add(&mut self, sign: f64, cluster: &Cluster, gateway: &str, clients: &[u32]) -> Result<()> {
         for (name, pid) in cluster.pids() {
             let cpu = sign * cpu_seconds(pid as u32)?;

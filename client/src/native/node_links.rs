@@ -27,6 +27,7 @@ pub(super) struct NodeLink {
     pub(super) id: u64,
 }
 
+/// All of one session's connections to nodes.
 pub(super) struct NodeLinks {
     domain: Domain,
     offer: Offer,
@@ -35,14 +36,14 @@ pub(super) struct NodeLinks {
 
 #[derive(Default)]
 struct State {
-    nodes: HashMap<NodeId, Node>,
+    nodes: HashMap<NodeId, NodeState>,
     /// Reads do not ask for direct delivery before this time, so that a client without a route to
     /// the nodes is not delayed. Set when a connection attempt fails while no node is connected.
     suspended_until: Option<Instant>,
 }
 
 #[derive(Default)]
-struct Node {
+struct NodeState {
     endpoints: Vec<String>,
     link: Option<NodeLink>,
     /// The start time of the last connection attempt, and a channel that closes when the attempt
@@ -52,7 +53,7 @@ struct Node {
     backoff: Option<(Duration, Instant)>,
 }
 
-impl Node {
+impl NodeState {
     fn live_link(&self) -> Option<&NodeLink> {
         self.link
             .as_ref()

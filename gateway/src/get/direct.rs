@@ -1,5 +1,5 @@
-//! The data path of a direct read: divides a read into chunks, finds each chunk's node, and orders
-//! the deliveries. See `tenfour_ops::direct`.
+//! The data path of a direct read: divides a read into chunks, finds each chunk's node, and asks
+//! that node to deliver the chunk to the client. See `tenfour_ops::direct`.
 //!
 //! A failed delivery is never retried. The front end reads that chunk through the gateway, whose
 //! ordinary read path tries the other holders, reconstructs, and reports damage.
@@ -103,14 +103,10 @@ impl ObjectReader {
             return Ok(None);
         };
         let mut stripe = self.plan_stripe(direct_read).await?;
-        // Each chunk that is reconstructed on its own costs a read of the whole stripe.
-        if stripe
-            .sources
-            .iter()
-            .filter(|source| source.is_none())
-            .count()
-            > 1
-        {
+        // Reconstructing a chunk reads the whole stripe. If several chunks have no node, it is
+        // cheaper for the gateway to read the stripe once, and to send all of it.
+        let missing_sources = stripe.sources.iter().filter(|source| source.is_none());
+        if missing_sources.count() > 1 {
             stripe.sources.fill_with(|| None);
             stripe.chunks.iter_mut().for_each(|chunk| chunk.node = None);
         }
@@ -120,7 +116,8 @@ impl ObjectReader {
         Ok(Some(Box::new(stripe)))
     }
 
-    /// Plans the chunks from `position` to the end of its stripe, or of the window.
+    /// Plans the chunks from `position` to the end of its stripe, but no more bytes than may be in
+    /// flight to one client.
     async fn plan_stripe(&mut self, direct_read: DirectRead) -> Result<PlannedStripe, ReadError> {
         let segment = self.current_segment().await?;
         let shared = self.gateway.shared.clone();
@@ -218,8 +215,22 @@ struct PlannedStripe {
     sources: Vec<Option<ChunkSource>>,
 }
 
-/// The index of a chunk, the connection to its node, and the order to send.
-type Order<'a> = (usize, &'a Link, Delivery);
+/// A delivery, and the connection to the node that is to execute it.
+struct DeliveryRequest<'a> {
+    chunk_index: usize,
+    link: &'a Link,
+    delivery: Delivery,
+}
+
+impl DeliveryRequest<'_> {
+    /// Returns the request's id. The response arrives in `inbox`, tagged with the chunk's index.
+    fn send(&self, inbox: &Arc<Inbox<DeliveryResponse>>) -> Result<u32, NodeError> {
+        let delivery = self.delivery;
+        let to_message = |request| ToNode::Deliver { request, delivery };
+        self.link
+            .send_delivery_request(to_message, inbox, self.chunk_index)
+    }
+}
 
 #[async_trait::async_trait]
 impl DirectStripe for PlannedStripe {
@@ -236,7 +247,7 @@ impl DirectStripe for PlannedStripe {
         destinations: &[Option<Destination>],
         digest_kind: DigestKind,
     ) -> Vec<Option<[u8; 32]>> {
-        let (mut revocable_orders, mut dc_deliveries) = (Vec::new(), Vec::new());
+        let (mut native_requests, mut dc_deliveries) = (Vec::new(), Vec::new());
         let hedge_delay = self.gateway.shared.nodes.delivery_hedge_delay();
         for (index, (source, destination)) in self.sources.iter().zip(destinations).enumerate() {
             let (Some(source), Some(destination)) = (source, *destination) else {
@@ -250,20 +261,24 @@ impl DirectStripe for PlannedStripe {
                 destination,
                 digest_kind,
             };
-            let order = (index, &*source.link, delivery);
+            let request = DeliveryRequest {
+                chunk_index: index,
+                link: &source.link,
+                delivery,
+            };
             match destination {
-                Destination::Connection { .. } => revocable_orders.push(order),
+                Destination::Connection { .. } => native_requests.push(request),
                 Destination::DcTarget(_) => {
-                    dc_deliveries.push(deliver_in_two_phases(order, hedge_delay));
+                    dc_deliveries.push(deliver_in_two_phases(request, hedge_delay));
                 }
             }
         }
-        let order_count = revocable_orders.len() + dc_deliveries.len();
-        let mut delivered_chunks = deliver_until_stalled(revocable_orders, hedge_delay).await;
+        let request_count = native_requests.len() + dc_deliveries.len();
+        let mut delivered_chunks = deliver_until_stalled(native_requests, hedge_delay).await;
         delivered_chunks.extend(join_all(dc_deliveries).await.into_iter().flatten());
 
         let counters = self.gateway.counters();
-        let failure_count = (order_count - delivered_chunks.len()) as u64;
+        let failure_count = (request_count - delivered_chunks.len()) as u64;
         counters
             .direct_failures
             .fetch_add(failure_count, Ordering::Relaxed);
@@ -301,17 +316,16 @@ impl DirectStripe for PlannedStripe {
     }
 }
 
-/// Sends the orders, and returns the indexes and digests of the delivered chunks. Gives up on the
+/// Sends the requests, and returns the indexes and digests of the delivered chunks. Gives up on the
 /// rest once no node has responded for `hedge_delay`. A fixed deadline would mistake a busy client
 /// port for late nodes.
 async fn deliver_until_stalled(
-    orders: Vec<Order<'_>>,
+    requests: Vec<DeliveryRequest<'_>>,
     hedge_delay: Duration,
 ) -> Vec<(usize, [u8; 32])> {
     let (inbox, mut pending_count) = (Inbox::new(), 0);
-    for (index, link, delivery) in orders {
-        let to_message = |request| ToNode::Deliver { request, delivery };
-        pending_count += usize::from(link.order_delivery(to_message, &inbox, index).is_ok());
+    for request in requests {
+        pending_count += usize::from(request.send(&inbox).is_ok());
     }
     let (mut delivered_chunks, mut progress_at) = (Vec::new(), Instant::now());
     while pending_count > 0 {
@@ -338,19 +352,19 @@ async fn deliver_until_stalled(
 /// cannot cause a late write. If the write then fails or is not reported, waits until none of its
 /// packets can still arrive.
 async fn deliver_in_two_phases(
-    (index, link, delivery): Order<'_>,
+    request: DeliveryRequest<'_>,
     hedge_delay: Duration,
 ) -> Option<(usize, [u8; 32])> {
     let inbox = Inbox::new();
     let next_response = || async { inbox.take(1).await.pop() };
-    let to_message = |request| ToNode::Deliver { request, delivery };
-    let prepared = link.order_delivery(to_message, &inbox, index).ok()?;
+    let (link, index) = (request.link, request.chunk_index);
+    let prepared = request.send(&inbox).ok()?;
     let ready: DeliveryResponse = timeout(hedge_delay, next_response()).await.ok()??;
     ready.result.ok()?;
 
     let lease_end = ready.received_at + (READY_LEASE + DC_WRITE_TIMEOUT + LEASE_MARGIN).scaled();
     let to_message = |request| ToNode::StartWrite { request, prepared };
-    link.order_delivery(to_message, &inbox, index).ok()?;
+    link.send_delivery_request(to_message, &inbox, index).ok()?;
     match timeout_at(lease_end, next_response()).await.ok()??.result {
         Ok(digest) => return Some((index, digest)),
         // The node never started the write.

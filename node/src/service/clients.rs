@@ -39,16 +39,20 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a delivery waits for its connection to be registered.
 const REGISTRATION_WAIT: Duration = Duration::from_millis(250);
 
-/// An admitted client.
+/// A client connection with a valid ticket.
 pub(super) struct Client {
     pub(super) connection: Connection,
+    /// One permit for each chunk that may be held in memory for this client.
     pub(super) chunk_permits: Semaphore,
+    /// The connection id in the client's `Admission`.
     id: u64,
+    /// Whether there was a delivery in the current `IDLE_INTERVAL`.
     was_used: AtomicBool,
 }
 
 /// The connections and memory through which a node sends direct reads to clients.
 pub(super) struct Clients {
+    /// The endpoints and transports that the node reports to gateways.
     pub(super) access: ClientAccess,
     /// Set if the node serves dynamically connected (DC) targets.
     pub(super) dc_domain: Option<ForeignDomain>,
@@ -57,11 +61,12 @@ pub(super) struct Clients {
     node: NodeId,
     cluster_key: ClusterKey,
     private_pool_config: DomainConfig,
+    /// One permit for each `shm` client whose private pool fits into `client_bytes`.
     private_pool_permits: Semaphore,
     /// The connections of each session, oldest first.
     sessions: Mutex<HashMap<u64, Vec<Arc<Client>>>>,
     /// Signalled when a connection is added to `sessions`.
-    registered: Notify,
+    connection_added: Notify,
 }
 
 impl Clients {
@@ -111,7 +116,7 @@ impl Clients {
             private_pool_config: domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
             private_pool_permits: Semaphore::new(private_pools_bytes / PRIVATE_POOL_BYTES),
             sessions: Mutex::default(),
-            registered: Notify::new(),
+            connection_added: Notify::new(),
         };
         Ok((clients, listeners))
     }
@@ -127,7 +132,7 @@ impl Clients {
     pub(super) async fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
         let registration = async {
             loop {
-                let notified = self.registered.notified();
+                let notified = self.connection_added.notified();
                 if let Some(client) = self.find_registered(session, connection_id) {
                     return client;
                 }
@@ -223,7 +228,7 @@ impl Clients {
             clients.push(client.clone());
             (clients.len() > CONNECTIONS_PER_SESSION_MAX).then(|| clients.remove(0))
         };
-        self.registered.notify_waiters();
+        self.connection_added.notify_waiters();
         if let Some(replaced_client) = replaced_client {
             replaced_client.connection.close().await;
         }

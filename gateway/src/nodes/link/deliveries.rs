@@ -66,7 +66,7 @@ impl Link {
     }
 
     /// Sends a message to which the node responds with `Delivered`, and returns its request id.
-    pub(crate) fn order_delivery(
+    pub(crate) fn send_delivery_request(
         &self,
         make_message: impl FnOnce(u32) -> ToNode,
         inbox: &Arc<Inbox<DeliveryResponse>>,
