@@ -45,8 +45,8 @@ pub(super) struct DirectRead {
 }
 
 impl ObjectReader {
-    /// Switches to a direct read, if the data is plaintext, long enough and not cached, and a node
-    /// of the first stripe can reach the client.
+    /// Switches to a direct read, if the data is plaintext, long enough and not cached, and nodes
+    /// can deliver the first stripe.
     pub(super) async fn try_start_direct(&mut self, route: ClientRoute) -> bool {
         let shared = self.gateway.shared.clone();
         let is_eligible = shared.direct_reads.is_enabled()
@@ -102,14 +102,7 @@ impl ObjectReader {
         let Some(direct_read) = self.direct_read.filter(|_| self.position < self.end) else {
             return Ok(None);
         };
-        let mut stripe = self.plan_stripe(direct_read).await?;
-        // Reconstructing a chunk reads the whole stripe. If several chunks have no node, it is
-        // cheaper for the gateway to read the stripe once, and to send all of it.
-        let missing_sources = stripe.sources.iter().filter(|source| source.is_none());
-        if missing_sources.count() > 1 {
-            stripe.sources.fill_with(|| None);
-            stripe.chunks.iter_mut().for_each(|chunk| chunk.node = None);
-        }
+        let stripe = self.plan_stripe(direct_read).await?;
         let chunk_lengths = stripe.chunks.iter().map(|chunk| u64::from(chunk.bytes));
         self.position += chunk_lengths.sum::<u64>();
         self.delivered_offset = self.position;
@@ -177,6 +170,12 @@ impl ObjectReader {
             });
             sources.push(source);
             offset += payload_range.len() as u64;
+        }
+        // Reconstructing a chunk reads the whole stripe. If several chunks have no node, it is
+        // cheaper for the gateway to read the stripe once, and to send all of it.
+        if chunks.iter().filter(|chunk| chunk.node.is_none()).count() > 1 {
+            sources.fill_with(|| None);
+            chunks.iter_mut().for_each(|chunk| chunk.node = None);
         }
         Ok(PlannedStripe {
             gateway: self.gateway.clone(),

@@ -500,7 +500,7 @@ impl Link {
             // The caller may have stopped waiting.
             (Waiter::Call(sender), message) => drop(sender.send(message)),
             (Waiter::ClientAccess, FromNode::ClientAccess { access, .. }) => {
-                self.client_access.send_replace(Some(Arc::new(access)));
+                self.record_client_access(access);
             }
             (Waiter::Probe | Waiter::ClientAccess, _) => {}
         }

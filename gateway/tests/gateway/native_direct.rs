@@ -53,6 +53,10 @@ impl Fixture {
     async fn start(node_count: u32, configure: impl FnOnce(&mut GatewayConfig)) -> Self {
         rdma_front::scale_timeouts();
         let cluster = Cluster::start_configured(node_count, listen_for_clients).await;
+        Self::with_cluster(cluster, configure).await
+    }
+
+    async fn with_cluster(cluster: Cluster, configure: impl FnOnce(&mut GatewayConfig)) -> Self {
         let mut config = cluster.gateway_config();
         config.min_hedge_delay = Duration::from_secs(20);
         configure(&mut config);
@@ -367,6 +371,20 @@ async fn client_that_cannot_reach_the_nodes_falls_back() {
     assert!(!fixture.is_direct(&client, "object").await);
     let counters = fixture.gateway.counters();
     assert_eq!(count(&counters.direct_fallback_bytes), OBJECT_BYTES);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
+    // At least one of these five nodes holds data of each stripe, and at least five others do.
+    let configure_node = |config: &mut NodeConfig| {
+        if config.node.0 < 5 {
+            listen_for_clients(config);
+        }
+    };
+    let cluster = Cluster::start_configured(14, configure_node).await;
+    let fixture = Fixture::with_cluster(cluster, |_| {}).await;
+    let client = fixture.client(Provider::Shm).await;
+    assert!(!fixture.starts_direct_read(&client, "object").await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

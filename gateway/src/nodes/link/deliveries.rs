@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tenfour_rdma::AdvertisedEndpoint;
 use tenfour_types::Wire;
 use tenfour_types::direct::{ClientAccess, DeliveryError};
 use tenfour_types::shard_service::ToNode;
@@ -56,6 +57,13 @@ impl Link {
             self.has_requested_client_access
                 .store(result.is_ok(), Ordering::Relaxed);
         }
+    }
+
+    pub(super) fn record_client_access(&self, mut access: ClientAccess) {
+        access
+            .endpoints
+            .retain(|text| is_reachable_by_clients(text));
+        self.client_access.send_replace(Some(Arc::new(access)));
     }
 
     /// Waits until `deadline` for the response to `request_client_access`.
@@ -116,5 +124,28 @@ impl Link {
         };
         delivery.complete(result.map_err(NodeError::NotDelivered));
         latency
+    }
+}
+
+/// Returns false for a socket on another host: a gateway's `shm` clients share its host.
+fn is_reachable_by_clients(advertised_endpoint: &str) -> bool {
+    advertised_endpoint
+        .parse::<AdvertisedEndpoint>()
+        .is_ok_and(|endpoint| endpoint.is_reachable())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sockets_of_other_hosts_are_not_offered_to_clients() {
+        let local_socket = AdvertisedEndpoint::local("shm:/run/node.s3".parse().unwrap());
+        assert!(is_reachable_by_clients(&local_socket.to_string()));
+        assert!(is_reachable_by_clients("tcp:10.0.0.4:9203"));
+        assert!(is_reachable_by_clients("verbs:10.0.0.4:9203"));
+        assert!(!is_reachable_by_clients(
+            "shm@0123456789abcdef:/run/node.s3"
+        ));
     }
 }
