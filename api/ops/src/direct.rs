@@ -11,8 +11,9 @@ use tenfour_types::direct::ClientAccess;
 
 /// Default for [`DirectReadSettings::min_bytes`].
 pub const MIN_BYTES_DEFAULT: u64 = 1 << 20;
-/// Default for [`DirectReadSettings::window_bytes`]: three full stripes.
-pub const WINDOW_BYTES_DEFAULT: u32 = 32 << 20;
+/// Default for [`DirectReadSettings::window_bytes`]: five full stripes, which keep a 400 Gbit/s
+/// port busy during a disk read of 1 ms.
+pub const WINDOW_BYTES_DEFAULT: u32 = 50 << 20;
 
 /// A gateway's limits for direct reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
