@@ -203,18 +203,14 @@ pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) ->
 /// Whether authorizing `action` can depend on the existing object's tags (`s3:ExistingObjectTag`)
 /// or ACL.
 pub fn applies_to_existing_object(action: &str) -> bool {
-    let action_name = action.strip_prefix("s3:").unwrap_or_default();
-    let unversioned_name = action_name.replacen("ObjectVersion", "Object", 1);
-    matches!(
-        &*unversioned_name,
-        "GetObject"
-            | "GetObjectAcl"
-            | "GetObjectAttributes"
-            | "GetObjectTagging"
-            | "PutObjectAcl"
-            | "PutObjectTagging"
-            | "DeleteObjectTagging"
-    )
+    let has_suffix = |prefix: &str, suffixes: &[&str]| {
+        action.strip_prefix(prefix).is_some_and(|suffix| {
+            suffixes.contains(&suffix.strip_prefix("Version").unwrap_or(suffix))
+        })
+    };
+    has_suffix("s3:GetObject", &["", "Acl", "Attributes", "Tagging"])
+        || has_suffix("s3:PutObject", &["Acl", "Tagging"])
+        || has_suffix("s3:DeleteObject", &["Tagging"])
 }
 
 /// Whether the operation acts on an existing multipart upload.

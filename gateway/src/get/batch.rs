@@ -11,6 +11,7 @@ use crate::gather::gather_many;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, Segment};
 use tenfour_ops::trace;
@@ -41,6 +42,7 @@ impl Gateway {
             return Ok(BatchLookup::skipped(metadata.config(), reads.len()));
         }
         let bucket = self.authorize(authorizer).await?.bucket.id;
+        let routing_config = metadata.config();
         let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
         for (position, &(key, range)) in reads.iter().enumerate() {
             if !matches!(range, ReadRange::Part(_)) {
@@ -74,6 +76,7 @@ impl Gateway {
             config_version: config.version,
             bucket: AuthorizedBucket::new(authorizer.check(&config)?, &config),
         };
+        let may_have_split = !Arc::ptr_eq(&routing_config, &metadata.config());
         let mut lookup = BatchLookup::skipped(config, reads.len());
         if authorization.bucket.id != bucket {
             // The bucket was recreated.
@@ -98,7 +101,7 @@ impl Gateway {
             for (position, view) in positions.into_iter().zip(views) {
                 let (key, range) = reads[position];
                 // A split may have moved the key since it was assigned to this query.
-                if metadata.group_of(bucket, key) == group {
+                if !may_have_split || metadata.group_of(bucket, key) == group {
                     let (read, found) = ((key, None, range), (view, ticket.clone()));
                     let result = self.open_view(authorizer, &authorization, read, found);
                     lookup.objects[position] = Some(result.map(OpenObject::boxed));

@@ -125,6 +125,16 @@ impl AccessRequest {
         })
     }
 
+    /// Returns the same request for the object `key`.
+    pub fn for_key(self, key: &str) -> Self {
+        let details = Arc::new(AccessDetails {
+            key: Some(key.to_owned()),
+            resource: self.resource_arn(Some(key)),
+            ..self.details.clone_without_cached_context()
+        });
+        Self { details, ..self }
+    }
+
     /// Adds an action that must also be allowed.
     pub fn with_required_action(&self, action: &'static str) -> Self {
         self.with_details(AccessDetails {

@@ -40,9 +40,14 @@ impl SessionContext {
             _ => None,
         };
         let items = self.receive_items(state, count, extract_items).await?;
-        let (mut item_states, mut reads) = (Vec::new(), Vec::new());
+        let no_headers = Headers::default();
+        let access =
+            access_request_for_operation(access, "GetObject", None, version_selector, &no_headers);
+        let access = with_customer_key_conditions(access, state.customer_key.as_ref());
+        let mut item_states = Vec::with_capacity(items.len());
+        let mut reads = Vec::with_capacity(items.len());
         for (position, item) in items.into_iter().enumerate() {
-            let (item_state, read) = self.start_read((access, state), position, item);
+            let (item_state, read) = self.start_read((&access, state), position, item);
             item_states.push(item_state);
             reads.push(read);
         }
@@ -111,13 +116,10 @@ impl SessionContext {
         };
         let (state, access) = self.start_item((batch_access, batch_state), position, &request);
         let read = access.and_then(|access| {
-            let (key, version, headers) = (&request.key, VersionSelector::None, Headers::default());
-            let access =
-                access_request_for_operation(&access, "GetObject", Some(key), version, &headers);
             Ok(BatchRead {
-                access: with_customer_key_conditions(access, batch_state.customer_key.as_ref()),
-                key: object_key(key)?,
-                range: build_read_request(read(), version, None)?.range,
+                access: access.for_key(&request.key),
+                key: object_key(&request.key)?,
+                range: build_read_request(read(), VersionSelector::None, None)?.range,
             })
         });
         (state, read)
