@@ -112,6 +112,27 @@ impl RequestState {
             metrics: None,
         }
     }
+
+    /// Reuses the state of a batch's item for another item. `context` holds that item's
+    /// authorization decisions, unless the item is invalid.
+    pub(super) fn switch_to_item(
+        &mut self,
+        position: usize,
+        key: &str,
+        context: Option<&RequestContext>,
+    ) {
+        let Some(metrics) = &mut self.metrics else {
+            return;
+        };
+        let path = metrics.set_key(key);
+        if let Some(audit_context) = &mut self.audit.request_context {
+            *audit_context = match context {
+                Some(context) => context.clone(),
+                None => RequestContext::new(None, &audit_context.id),
+            };
+            (self.audit.path, self.audit.entry_index) = (percent_encode(path), position);
+        }
+    }
 }
 
 /// The last bytes of a GET, posted in one step with the response.
@@ -262,7 +283,7 @@ impl SessionContext {
             _ => 0,
         };
         let request_context = audit.request_context.as_ref();
-        let verdict = request_context.and_then(RequestContext::verdict);
+        let verdict = request_context.and_then(|context| context.trail().take_verdict());
         self.shared.audit.write(&Record {
             time_ms: now_ms().saturating_sub(duration_ms),
             request_id: request_context.map_or("", |request_context| &*request_context.id),

@@ -57,6 +57,15 @@ impl RequestMetricsRecorder {
         }
     }
 
+    /// Replaces the request's key, and returns its new path.
+    pub(super) fn set_key(&mut self, key: &str) -> &str {
+        if let Some((bucket_end, _)) = self.path.match_indices('/').nth(1) {
+            self.path.truncate(bucket_end + 1);
+        }
+        self.path.push_str(key);
+        &self.path
+    }
+
     /// Records the request after its response was sent.
     pub(super) fn record(
         &self,

@@ -128,9 +128,14 @@ impl AccessRequest {
     /// Returns the same request for the object `key`.
     pub fn for_key(self, key: &str) -> Self {
         let details = Arc::new(AccessDetails {
+            actions: self.details.actions.clone(),
+            main_action: self.details.main_action,
             key: Some(key.to_owned()),
             resource: self.resource_arn(Some(key)),
-            ..self.details.clone_without_cached_context()
+            extra_condition_keys: self.details.extra_condition_keys.clone(),
+            ignored_prefixes: self.details.ignored_prefixes,
+            prerequisite: self.details.prerequisite.clone(),
+            ..AccessDetails::default()
         });
         Self { details, ..self }
     }
@@ -234,7 +239,7 @@ impl AccessRequest {
 
     fn resource_arn(&self, key: Option<&str>) -> String {
         match key {
-            Some(key) => format!("arn:aws:s3:::{}/{key}", self.bucket),
+            Some(key) => ["arn:aws:s3:::", self.bucket.as_str(), "/", key].concat(),
             None => format!("arn:aws:s3:::{}", self.bucket),
         }
     }

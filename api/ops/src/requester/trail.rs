@@ -108,6 +108,22 @@ impl AuditTrail {
             .or_else(|| state.branches.iter().find_map(|branch| branch.first()))
     }
 
+    /// Returns the verdict of [`AuditTrail::first`] without copying it. The trail is incomplete
+    /// afterwards.
+    pub fn take_verdict(&self) -> Option<Verdict> {
+        let mut state = self.0.lock();
+        match state.entry_position() {
+            Some(position) => Some(state.verdicts.remove(position)),
+            None => Some(
+                state
+                    .branches
+                    .iter()
+                    .find_map(|branch| branch.first())?
+                    .verdict,
+            ),
+        }
+    }
+
     /// Returns one entry per resource with a decision, starting with the request's main resource.
     pub fn entries(&self) -> Vec<Entry> {
         let state = self.0.lock();
@@ -120,12 +136,15 @@ impl AuditTrail {
 }
 
 impl TrailState {
+    /// Returns the position of the first denial, or else of the first verdict.
+    fn entry_position(&self) -> Option<usize> {
+        let is_denial = |verdict: &Verdict| !verdict.decision.is_allowed;
+        let denial_position = self.verdicts.iter().position(is_denial);
+        (!self.verdicts.is_empty()).then_some(denial_position.unwrap_or(0))
+    }
+
     fn entry(&self) -> Option<Entry> {
-        let denial = self
-            .verdicts
-            .iter()
-            .find(|verdict| !verdict.decision.is_allowed);
-        let verdict = denial.or(self.verdicts.first())?.clone();
+        let verdict = self.verdicts[self.entry_position()?].clone();
         Some(Entry {
             verdict,
             version_id: self.version_id.clone(),

@@ -13,7 +13,7 @@ use crate::writer::ClientMemoryWriter;
 use tenfour_ops::batch::{self, BatchRead, OpenResult};
 use tenfour_ops::reading::ObjectMetadata;
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{OpenObject, ReadError};
 use tenfour_rdma::Remote;
 use tenfour_types::Headers;
@@ -40,17 +40,7 @@ impl SessionContext {
             _ => None,
         };
         let items = self.receive_items(state, count, extract_items).await?;
-        let no_headers = Headers::default();
-        let access =
-            access_request_for_operation(access, "GetObject", None, version_selector, &no_headers);
-        let access = with_customer_key_conditions(access, state.customer_key.as_ref());
-        let mut item_states = Vec::with_capacity(items.len());
-        let mut reads = Vec::with_capacity(items.len());
-        for (position, item) in items.into_iter().enumerate() {
-            let (item_state, read) = self.start_read((&access, state), position, item);
-            item_states.push(item_state);
-            reads.push(read);
-        }
+        let (mut item_state, reads) = self.start_reads(access, state, &items)?;
         let backend = &*self.shared.backend;
         let mut objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
         let capacity_bytes = destination.map_or(0, |destination| u64::from(destination.bytes));
@@ -67,7 +57,11 @@ impl SessionContext {
                 ClientMemoryWriter::new(self, window_destination, window_bytes, Digester::Crc64(0));
             let mut results = Vec::with_capacity(window.len());
             for object in window {
-                let (offset_or_size, result) = match (object, &reads[position]) {
+                let read = reads[position].as_ref();
+                let requester = read.ok().map(|read| read.access.requester());
+                let context = requester.and_then(Requester::request_context);
+                item_state.switch_to_item(position, bounded_key(&items[position].key), context);
+                let (offset_or_size, result) = match (object, read) {
                     (Ok(object), Ok(read)) => {
                         let object_offset = offset;
                         offset += range_bytes(&object);
@@ -75,14 +69,14 @@ impl SessionContext {
                         let result = self.write_object(&mut writer, read, object).await;
                         // The client may have received a part of the object, so audit the read.
                         let result = result.inspect_err(|error| {
-                            self.finish_item(&item_states[position], &Err(error.clone()));
+                            self.finish_item(&item_state, &Err(error.clone()));
                         })?;
                         (object_offset, result)
                     }
                     (Err(error), _) => (overflow_sizes[position], Err(error)),
                     (_, Err(error)) => (0, Err(error.clone())),
                 };
-                self.finish_item(&item_states[position], &result);
+                self.finish_item(&item_state, &result);
                 results.push(ItemResult {
                     offset_or_size,
                     result: result.map_err(Refusal::from),
@@ -95,34 +89,38 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    fn start_read(
+    /// Returns the state with which the items are recorded, one after another, and a read for each.
+    fn start_reads(
         &self,
-        (batch_access, batch_state): (&AccessRequest, &RequestState),
-        position: usize,
-        ReadItem { key, range }: ReadItem,
-    ) -> (RequestState, Result<BatchRead, Rejection>) {
-        let read = || Read {
-            range,
-            ..Read::default()
-        };
+        batch_access: &AccessRequest,
+        batch_state: &RequestState,
+        items: &[ReadItem],
+    ) -> Result<(RequestState, Vec<Result<BatchRead, Rejection>>), Rejection> {
         let request = Request {
             bucket: batch_access.bucket().to_string(),
-            key: bounded_key(key),
+            key: String::new(),
             expected_owner: None,
             operation: Operation::Get {
-                read: read(),
+                read: Read::default(),
                 destination: None,
             },
         };
-        let (state, access) = self.start_item((batch_access, batch_state), position, &request);
-        let read = access.and_then(|access| {
+        let (item_state, access) = self.start_item((batch_access, batch_state), 0, &request);
+        let (version, headers) = (VersionSelector::None, Headers::default());
+        let access = access_request_for_operation(&access?, "GetObject", None, version, &headers);
+        let access = with_customer_key_conditions(access, batch_state.customer_key.as_ref());
+        let to_read = |item: &ReadItem| -> Result<BatchRead, Rejection> {
+            let read = Read {
+                range: item.range,
+                ..Read::default()
+            };
             Ok(BatchRead {
-                access: access.for_key(&request.key),
-                key: object_key(&request.key)?,
-                range: build_read_request(read(), VersionSelector::None, None)?.range,
+                key: object_key(&item.key)?,
+                range: build_read_request(read, version, None)?.range,
+                access: access.with_separate_audit_entry(None).for_key(&item.key),
             })
-        });
-        (state, read)
+        };
+        Ok((item_state, items.iter().map(to_read).collect()))
     }
 
     /// Appends an object's data. An inner error fails only this object. An outer error means that

@@ -1,7 +1,7 @@
 //! `GetMany` and `PutMany`: receiving their items, and sending their results.
 //!
-//! Each item has its own `RequestState`, so it is authorized, audited and counted like a single
-//! request. An error that fails the whole batch is recorded as one request.
+//! Each item is authorized, audited and counted like a single request. An error that fails the whole
+//! batch is recorded as one request.
 
 mod get;
 mod open;
@@ -96,9 +96,8 @@ impl SessionContext {
 
 /// Truncates an oversized key to just above the length limit, so that it stays invalid but does not
 /// bloat the logs.
-fn bounded_key(mut key: String) -> String {
-    key.truncate(key.ceil_char_boundary(KEY_BYTES_MAX + 1));
-    key
+fn bounded_key(key: &str) -> &str {
+    &key[..key.ceil_char_boundary(KEY_BYTES_MAX + 1)]
 }
 
 async fn next_follow_up(

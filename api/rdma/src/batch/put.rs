@@ -114,7 +114,7 @@ impl SessionContext {
     ) -> (RequestState, Result<Response, Rejection>) {
         let request = Request {
             bucket: batch_access.bucket().to_string(),
-            key: bounded_key(item.key),
+            key: bounded_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Put {
                 headers: item.headers.clone(),
