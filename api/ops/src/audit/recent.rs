@@ -16,24 +16,25 @@ pub const RECENT_REQUESTS_MAX: usize = 1000;
 #[derive(Default)]
 pub(super) struct RecentRequests(Mutex<VecDeque<OwnedRecord>>);
 
+#[derive(Default)]
 struct OwnedRecord {
     time_ms: u64,
-    request_id: Box<str>,
+    request_id: String,
     entry_index: usize,
-    version_id: Option<Box<str>>,
+    version_id: Option<String>,
     client_ip: Option<IpAddr>,
-    transport: Box<str>,
-    access_key: Option<Box<str>>,
+    transport: String,
+    access_key: Option<String>,
     verdict: Option<Verdict>,
-    method: Box<str>,
-    path: Box<str>,
-    arguments: Option<Box<str>>,
+    method: String,
+    path: String,
+    arguments: Option<String>,
     status: Option<u16>,
-    error: Option<Box<str>>,
+    error: Option<String>,
     bytes_in: Option<u64>,
     bytes_out: u64,
     duration: Duration,
-    user_agent: Option<Box<str>>,
+    user_agent: Option<String>,
 }
 
 impl RecentRequests {
@@ -56,17 +57,14 @@ impl RecentRequests {
         {
             return;
         }
-        let owned_record = OwnedRecord::new(record);
         let mut records = self.0.lock();
-        let evicted_record = if records.len() >= RECENT_REQUESTS_MAX {
-            records.pop_front()
+        let mut owned_record = if records.len() >= RECENT_REQUESTS_MAX {
+            records.pop_front().unwrap_or_default()
         } else {
-            None
+            OwnedRecord::default()
         };
+        owned_record.overwrite(record);
         records.push_back(owned_record);
-        drop(records);
-        // Free the memory outside the lock.
-        drop(evicted_record);
     }
 
     /// Returns the log lines of the `limit` most recent requests, newest first.
@@ -81,42 +79,66 @@ impl RecentRequests {
     }
 }
 
+fn copy_text(field: &mut String, text: &str, max_bytes: usize) {
+    let text = truncate(text, max_bytes);
+    field.clear();
+    field.reserve_exact(text.len());
+    field.push_str(&text);
+}
+
 impl OwnedRecord {
-    fn new(record: &Record<'_>) -> Self {
-        let verdict = record.verdict.map(|verdict| Verdict {
-            principal: verdict.principal.clone(),
-            action: verdict.action.clone(),
-            resource: truncate(&verdict.resource, FIELD_BYTES_MAX).into_owned(),
+    /// Copies `record`, reusing the memory of this record's strings.
+    fn overwrite(&mut self, record: &Record<'_>) {
+        self.time_ms = record.time_ms;
+        self.entry_index = record.entry_index;
+        self.client_ip = record.client_ip;
+        self.status = record.status;
+        self.bytes_in = record.bytes_in;
+        self.bytes_out = record.bytes_out;
+        self.duration = record.duration;
+        copy_text(&mut self.request_id, record.request_id, usize::MAX);
+        copy_text(&mut self.transport, record.transport, usize::MAX);
+        copy_text(&mut self.method, record.method, METHOD_BYTES_MAX);
+        copy_text(&mut self.path, record.path, FIELD_BYTES_MAX);
+        for (field, text, max_bytes) in [
+            (
+                &mut self.version_id,
+                record.version_id,
+                SHORT_FIELD_BYTES_MAX,
+            ),
+            (&mut self.arguments, record.arguments, SHORT_FIELD_BYTES_MAX),
+            (
+                &mut self.user_agent,
+                record.user_agent,
+                SHORT_FIELD_BYTES_MAX,
+            ),
+            (&mut self.access_key, record.access_key, usize::MAX),
+            (&mut self.error, record.error, usize::MAX),
+        ] {
+            match text {
+                Some(text) => copy_text(field.get_or_insert_default(), text, max_bytes),
+                None => *field = None,
+            }
+        }
+        let Some(verdict) = record.verdict else {
+            self.verdict = None;
+            return;
+        };
+        let copy = self.verdict.get_or_insert_with(|| Verdict {
+            principal: String::new(),
+            action: String::new(),
+            resource: String::new(),
             decision: Decision {
-                is_allowed: verdict.decision.is_allowed,
-                reason: truncate(&verdict.decision.reason, SHORT_FIELD_BYTES_MAX).into_owned(),
+                is_allowed: false,
+                reason: String::new(),
             },
         });
-        Self {
-            time_ms: record.time_ms,
-            request_id: record.request_id.into(),
-            entry_index: record.entry_index,
-            version_id: record
-                .version_id
-                .map(|id| truncate(id, SHORT_FIELD_BYTES_MAX).into()),
-            arguments: record
-                .arguments
-                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX).into()),
-            client_ip: record.client_ip,
-            transport: record.transport.into(),
-            access_key: record.access_key.map(Into::into),
-            verdict,
-            method: truncate(record.method, METHOD_BYTES_MAX).into(),
-            path: truncate(record.path, FIELD_BYTES_MAX).into(),
-            status: record.status,
-            error: record.error.map(Into::into),
-            bytes_in: record.bytes_in,
-            bytes_out: record.bytes_out,
-            duration: record.duration,
-            user_agent: record
-                .user_agent
-                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX).into()),
-        }
+        copy_text(&mut copy.principal, &verdict.principal, usize::MAX);
+        copy_text(&mut copy.action, &verdict.action, usize::MAX);
+        copy_text(&mut copy.resource, &verdict.resource, FIELD_BYTES_MAX);
+        let (decision, reason) = (&mut copy.decision, &verdict.decision.reason);
+        decision.is_allowed = verdict.decision.is_allowed;
+        copy_text(&mut decision.reason, reason, SHORT_FIELD_BYTES_MAX);
     }
 
     fn as_record(&self) -> Record<'_> {
