@@ -185,7 +185,7 @@ impl Gateway {
         let mut reader = ObjectReader {
             gateway: self.clone(),
             object: ObjectVersion::new(
-                self,
+                ticket.group(),
                 authorization,
                 key,
                 (manifest.version, object_version_id),
@@ -280,7 +280,8 @@ impl BodyStream for ObjectReader {
             }
             let result = match self.buffer.packages.pop_front() {
                 Some(packages) => self.decrypt(packages).map(Some),
-                None => match self.advance().await {
+                // Boxed, so that returning buffered data does not allocate this large future.
+                None => match Box::pin(self.advance()).await {
                     Ok(true) => continue,
                     Ok(false) => return None,
                     Err(error) => Err(error),
@@ -457,7 +458,7 @@ impl ObjectReader {
             return false;
         };
         self.advance_past(&step);
-        self.buffer.add(&step, vec![bytes]);
+        self.buffer.add(&step, [bytes]);
         true
     }
 

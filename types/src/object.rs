@@ -54,7 +54,7 @@ impl BucketName {
 
 /// An object's key: 1 to 1,024 bytes of UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct ObjectKey(Arc<str>);
 
 impl ObjectKey {

@@ -44,7 +44,10 @@ impl Gateway {
         let bucket = self.authorize(authorizer).await?.bucket.id;
         let routing_config = metadata.config();
         let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
-        for (position, &(key, range)) in reads.iter().enumerate() {
+        // Keys in order are faster to look up: neighbours share index blocks, and often a stripe.
+        let mut sorted_reads: Vec<_> = reads.iter().enumerate().collect();
+        sorted_reads.sort_unstable_by_key(|&(_, &(key, _))| key);
+        for (position, &(key, range)) in sorted_reads {
             if !matches!(range, ReadRange::Part(_)) {
                 let (start, end) = lookup_range(range).unwrap_or_default();
                 let group = metadata.group_of(bucket, key);

@@ -22,7 +22,7 @@ pub(super) struct ReadBuffer {
 
 impl ReadBuffer {
     /// Appends the gathered data of a read step.
-    pub(super) fn add(&mut self, step: &ReadStep, chunks: Vec<Bytes>) {
+    pub(super) fn add(&mut self, step: &ReadStep, chunks: impl IntoIterator<Item = Bytes>) {
         match &step.packages {
             None => self
                 .ready_chunks
@@ -32,7 +32,7 @@ impl ReadBuffer {
                     step.extent,
                     package_range,
                     step.plaintext_bytes,
-                    chunks,
+                    chunks.into_iter().collect(),
                 ));
             }
         }

@@ -1,7 +1,6 @@
 //! Identifies the object version being read, and builds metadata queries for it.
 
 use crate::commit::Authorization;
-use crate::gateway::Gateway;
 use tenfour_metadata_client::api::{IndexCommand, IndexQuery};
 use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::{BucketId, CommandId, Level, MetaGroupId, ObjectKey, VersionId, VersionRef};
@@ -18,7 +17,7 @@ pub(super) struct ObjectVersion {
 
 impl ObjectVersion {
     pub(super) fn new(
-        gateway: &Gateway,
+        group: MetaGroupId,
         authorization: &Authorization,
         key: &ObjectKey,
         (version_command, version_id): (CommandId, VersionId),
@@ -26,7 +25,7 @@ impl ObjectVersion {
         let bucket = authorization.bucket.id;
         let version_id = authorization.bucket.has_versions().then_some(version_id);
         Self {
-            group: gateway.metadata().group_of(bucket, key),
+            group,
             bucket,
             key: key.clone(),
             version_command_id: version_command,

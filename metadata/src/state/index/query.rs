@@ -261,8 +261,15 @@ fn query_objects(
     reads: &[(ObjectKey, (u64, u64))],
 ) -> Result<Vec<Option<ObjectView>>, TableError> {
     let (mut views, mut response_bytes) = (Vec::new(), 0_usize);
+    let mut last_row = None;
     for (key, range) in reads.iter().take(BATCH_ITEMS_MAX) {
-        let view = query_version(table, (bucket, key), None, Some(*range), None)?;
+        let view = match versions::find(table, (bucket, key), None)? {
+            Some(version) => Some(ObjectView {
+                segments: collect_segments(table, &version.row.manifest, *range, &mut last_row)?,
+                ..object_view(table, version.row, None)?
+            }),
+            None => None,
+        };
         if view.is_none() && is_planted(Bug::BatchOmitsMissingKeys) {
             continue;
         }
@@ -443,8 +450,19 @@ fn segments_in_range(
     manifest: &Manifest,
     range: (u64, u64),
 ) -> Result<Vec<Segment>, TableError> {
+    collect_segments(table, manifest, range, &mut None)
+}
+
+/// Like `segments_in_range`. `last_row` caches the stripe row that was read last.
+fn collect_segments(
+    table: &dyn Table,
+    manifest: &Manifest,
+    range: (u64, u64),
+    last_row: &mut Option<Arc<StripeRow>>,
+) -> Result<Vec<Segment>, TableError> {
     let mut collector = SegmentCollector {
         table,
+        last_row,
         range,
         offset: 0,
         segments: Vec::new(),
@@ -469,6 +487,7 @@ fn segments_in_range(
 
 struct SegmentCollector<'a> {
     table: &'a dyn Table,
+    last_row: &'a mut Option<Arc<StripeRow>>,
     range: (u64, u64),
     /// Object offset of the next extent.
     offset: u64,
@@ -499,18 +518,15 @@ impl SegmentCollector<'_> {
         Ok(())
     }
 
-    fn load_stripe_row(&self, stripe_id: StripeId) -> Result<Arc<StripeRow>, TableError> {
-        if let Some(last_segment) = self
-            .segments
-            .last()
-            .filter(|segment| segment.row.id == stripe_id)
-        {
-            return Ok(Arc::clone(&last_segment.row));
+    fn load_stripe_row(&mut self, stripe_id: StripeId) -> Result<Arc<StripeRow>, TableError> {
+        if let Some(row) = self.last_row.as_ref().filter(|row| row.id == stripe_id) {
+            return Ok(Arc::clone(row));
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &stripe_id.to_bytes())?;
-        row.map(Arc::new).ok_or_else(|| {
+        let row = row.ok_or_else(|| {
             TableError::Corrupt(format!("the row of stripe {stripe_id:?} is missing"))
-        })
+        })?;
+        Ok(Arc::clone(self.last_row.insert(Arc::new(row))))
     }
 }
 

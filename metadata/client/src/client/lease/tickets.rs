@@ -109,6 +109,11 @@ pub struct ReadTicket {
 }
 
 impl ReadTicket {
+    /// Returns the metadata group that served the read.
+    pub fn group(&self) -> MetaGroupId {
+        self.group
+    }
+
     /// Makes the ticket protect the data at the response's group and log index, instead of at the
     /// previous ones.
     pub(super) fn move_to(&mut self, group: MetaGroupId, log_index: u64) {
