@@ -67,7 +67,7 @@ impl SessionContext {
     ) -> (RequestState, Result<BatchRead, Rejection>) {
         let request = Request {
             bucket: VersionSelector::Open(None).append_to(batch_access.bucket().as_str()),
-            key: bounded_key(item.key),
+            key: bounded_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Head(Read::default()),
         };
