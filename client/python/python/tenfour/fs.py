@@ -3,7 +3,7 @@
 >>> options = {"endpoints": "tcp:10.0.0.4:9100", "http": "http://10.0.0.4:9000"}
 >>> pandas.read_parquet("tenfour://data/table.parquet", storage_options=options)
 
-Options are the arguments of :class:`tenfour.Client`. A file system can be pickled, and used on after a fork: each process has a client of its own.
+Options are the arguments of :class:`tenfour.Client`. A file system can be pickled, and remains usable after a fork: each process has a client of its own.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .errors import AccessDenied, Error, NotFound, PreconditionFailed
 __all__ = ["TenfourFileSystem"]
 
 OPTIONS = frozenset(inspect.signature(Client).parameters)
-# What is written is kept in memory up to here, and in a temporary file beyond.
+# A file that is being written is buffered in memory up to this size, and then in a temporary file.
 IN_MEMORY_BYTES = 64 << 20
 # Files have empty ranges, which S3 rejects with these codes.
 EMPTY_RANGE_CODES = ("InvalidRange", "InvalidArgument")
@@ -41,8 +41,8 @@ Details = dict[str, Any]
 
 
 @contextmanager
-def _as_files_have_it(path: str) -> Iterator[None]:
-    """Errors of a store as those of a file system."""
+def _file_errors(path: str) -> Iterator[None]:
+    """Translates S3 errors to file system errors."""
     try:
         yield
     except (NotFound, AccessDenied, PreconditionFailed) as error:
@@ -68,79 +68,79 @@ def _is_leaving_failed_block() -> bool:
 
 
 class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore]
-    """Buckets are the folders of the first level; below them a folder is there as long as a key begins with it."""
+    """Buckets are the top-level directories. Below them, a directory exists as long as it is the prefix of a key."""
 
     protocol = "tenfour"
 
     def __init__(self, endpoints: Any = (), **options: Any) -> None:
-        given = {name: options.pop(name) for name in OPTIONS & options.keys()}
+        client_options = {name: options.pop(name) for name in OPTIONS & options.keys()}
         super().__init__(**options)
-        self._given = {"endpoints": endpoints, **given}
-        self._made: Client | None = None
-        # By process: after a fork, a lock may be held for ever by a thread that the child does not have.
-        self._making: dict[int, threading.Lock] = {}
+        self._client_options = {"endpoints": endpoints, **client_options}
+        self._client_instance: Client | None = None
+        # One lock per process id: after a fork, a lock may be held by a thread that does not exist in the child.
+        self._client_locks: dict[int, threading.Lock] = {}
 
     @property
     def client(self) -> Client:
         """The client of this process."""
-        with self._making.setdefault(os.getpid(), threading.Lock()):
-            if self._made is None:
-                self._made = Client(**self._given)
-            self._made = self._made.in_this_process()
-            return self._made
+        with self._client_locks.setdefault(os.getpid(), threading.Lock()):
+            if self._client_instance is None:
+                self._client_instance = Client(**self._client_options)
+            self._client_instance = self._client_instance.in_this_process()
+            return self._client_instance
 
-    def _parts(self, path: str) -> tuple[str, str]:
+    def _split_path(self, path: str) -> tuple[str, str]:
         bucket, _, key = self._strip_protocol(path).partition("/")
         return bucket, key
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
-        bucket, key = self._parts(path)
+        bucket, key = self._split_path(path)
         if not bucket:
-            found = [_folder(entry.name) for entry in self.client.list_buckets()]
+            entries = [_directory_details(entry.name) for entry in self.client.list_buckets()]
         else:
-            with _as_files_have_it(path):
-                found = self._listed(bucket, f"{key}/" if key else "")
-            if key and not found:
-                itself = self.info(path)
-                found = [itself] if itself["type"] == "file" else []
-        return found if detail else [entry["name"] for entry in found]
+            with _file_errors(path):
+                entries = self._list_directory(bucket, f"{key}/" if key else "")
+            if key and not entries:
+                details = self.info(path)
+                entries = [details] if details["type"] == "file" else []
+        return entries if detail else [entry["name"] for entry in entries]
 
-    def _listed(self, bucket: str, prefix: str) -> list[Details]:
+    def _list_directory(self, bucket: str, prefix: str) -> list[Details]:
         entries = self.client.list_objects(bucket, prefix, delimiter="/")
         return [
-            _folder(f"{bucket}/{entry.key.removesuffix('/')}")
+            _directory_details(f"{bucket}/{entry.key.removesuffix('/')}")
             if entry.is_prefix
-            else _file(f"{bucket}/{entry.key}", entry.size, entry.etag, entry.modified)
+            else _file_details(f"{bucket}/{entry.key}", entry.size, entry.etag, entry.modified)
             for entry in entries
             if entry.key != prefix
         ]
 
     def info(self, path: str, **_: Any) -> Details:
-        bucket, key = self._parts(path)
+        bucket, key = self._split_path(path)
         if not bucket:
-            return _folder("")
-        with _as_files_have_it(path):
+            return _directory_details("")
+        with _file_errors(path):
             if key:
                 try:
-                    return _file_of(f"{bucket}/{key}", self.client.head_object(bucket, key))
+                    return _object_details(f"{bucket}/{key}", self.client.head_object(bucket, key))
                 except NotFound:
                     prefix = f"{key}/"
             else:
                 prefix = ""
-            is_there = next(self.client.list_objects(bucket, prefix), None) is not None
-        if not is_there and key:
+            has_entries = next(self.client.list_objects(bucket, prefix), None) is not None
+        if not has_entries and key:
             raise FileNotFoundError(path)
-        return _folder(f"{bucket}/{key}" if key else bucket)
+        return _directory_details(f"{bucket}/{key}" if key else bucket)
 
     def modified(self, path: str) -> datetime:
-        changed: datetime = self.info(path)["LastModified"]
-        return changed
+        modified: datetime = self.info(path)["LastModified"]
+        return modified
 
     created = modified
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
-        bucket, key = self._parts(path)
-        with _as_files_have_it(path):
+        bucket, key = self._split_path(path)
+        with _file_errors(path):
             return self._read(bucket, key, start or 0, end, None)
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any) -> Any:
@@ -161,7 +161,7 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
         results: dict[int, bytes | Error] = {}
         batches: defaultdict[str, dict[int, tuple[str, int, int | None]]] = defaultdict(dict)
         for index, (path, start, end) in enumerate(zip(paths, starts, ends, strict=True)):
-            (bucket, key), start = self._parts(path), start or 0
+            (bucket, key), start = self._split_path(path), start or 0
             if end is None or min(start, end) >= 0:
                 batches[bucket][index] = (key, start, end)
                 continue
@@ -194,12 +194,12 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
             raise
 
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **_: Any) -> None:
-        bucket, key = self._parts(path)
-        with _as_files_have_it(path):
+        bucket, key = self._split_path(path)
+        with _file_errors(path):
             self.client.put_object(bucket, key, value, only_if_absent=mode == "create")
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        """By way of this process: the store copies by requests over HTTP only."""
+        """Copies through this process, because server-side copies are available only over HTTP."""
         if self.isdir(path1):
             return
         with self.open(path1, "rb") as source, self.open(path2, "wb") as target:
@@ -207,19 +207,19 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
                 target.write(block)
 
     def rm_file(self, path: str) -> None:
-        bucket, key = self._parts(path)
-        with _as_files_have_it(path):
+        bucket, key = self._split_path(path)
+        with _file_errors(path):
             if key:
-                # Other programs make folders by an object of this name.
+                # Other programs mark a directory with an object whose key ends with a slash.
                 self.client.delete_object(bucket, f"{key}/" if self.isdir(path) else key)
             else:
                 self.rmdir(bucket)
 
     def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
-        """Creates the bucket; folders below it come with their first file."""
-        bucket, key = self._parts(path)
+        """Creates the bucket. Directories below it appear with their first file."""
+        bucket, key = self._split_path(path)
         if not key or (create_parents and not self.exists(bucket)):
-            with _as_files_have_it(path):
+            with _file_errors(path):
                 self.client.create_bucket(bucket)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
@@ -228,9 +228,9 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
         self.mkdir(path)
 
     def rmdir(self, path: str) -> None:
-        bucket, key = self._parts(path)
+        bucket, key = self._split_path(path)
         if not key:
-            with _as_files_have_it(path):
+            with _file_errors(path):
                 try:
                     self.client.delete_bucket(bucket)
                 except Error as error:
@@ -245,13 +245,13 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
 
 
 class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
-    """Reads ranges of one version of an object; what is written becomes an object when the file is closed, as a whole or not at all.
+    """Reads ranges of one version of an object, or writes an object, which is stored atomically when the file is closed.
 
     Nothing is stored if the ``with`` block around the file raises.
     """
 
     fs: TenfourFileSystem
-    _written: IO[bytes]
+    _spool: IO[bytes]
     _is_discarded = False
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -270,17 +270,17 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
         super().close()
 
     def _fetch_range(self, start: int, end: int) -> bytes:
-        bucket, key = self.fs._parts(self.path)
+        bucket, key = self.fs._split_path(self.path)
         try:
             return self.fs._read(bucket, key, start, end, self.details["ETag"])
         except PreconditionFailed as error:
             raise OSError(f"{self.path} was replaced while it was read") from error
 
     def _initiate_upload(self) -> None:
-        self._written = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES)
+        self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES)
 
     def _upload_chunk(self, final: bool = False) -> None:
-        self._written.write(self.buffer.getvalue())
+        self._spool.write(self.buffer.getvalue())
         if final and self.autocommit:
             self.commit()
 
@@ -290,32 +290,32 @@ class File(AbstractBufferedFile):  # type: ignore[misc, unused-ignore]
         if not self.forced:
             self.discard()
             raise OSError(f"{self.path} was not stored, because it was still open when its transaction ended: close it first")
-        bucket, key = self.fs._parts(self.path)
-        size = self._written.tell()
-        with self._written, _as_files_have_it(self.path):
+        bucket, key = self.fs._split_path(self.path)
+        size = self._spool.tell()
+        with self._spool, _file_errors(self.path):
             if size > IN_MEMORY_BYTES:
-                self._written.flush()
+                self._spool.flush()
                 # Not closed here: over an RDMA device the client may keep it a little longer.
-                content = mmap.mmap(self._written.fileno(), size, access=mmap.ACCESS_READ)
+                content = mmap.mmap(self._spool.fileno(), size, access=mmap.ACCESS_READ)
                 self.fs.client.put_object(bucket, key, content, only_if_absent="x" in self.mode)
             else:
-                self._written.seek(0)
-                body = self._written.read()
+                self._spool.seek(0)
+                body = self._spool.read()
                 self.fs.client.put_object(bucket, key, body, only_if_absent="x" in self.mode)
 
     def discard(self) -> None:
         self._is_discarded = self.closed = True
-        if hasattr(self, "_written"):
-            self._written.close()
+        if hasattr(self, "_spool"):
+            self._spool.close()
 
 
-def _folder(name: str) -> Details:
+def _directory_details(name: str) -> Details:
     return {"name": name, "size": 0, "type": "directory"}
 
 
-def _file(name: str, size: int | None, etag: str | None, modified: datetime | None) -> Details:
+def _file_details(name: str, size: int | None, etag: str | None, modified: datetime | None) -> Details:
     return {"name": name, "size": size, "type": "file", "ETag": etag, "LastModified": modified}
 
 
-def _file_of(name: str, info: ObjectInfo) -> Details:
-    return _file(name, info.size, info.etag, info.modified)
+def _object_details(name: str, info: ObjectInfo) -> Details:
+    return _file_details(name, info.size, info.etag, info.modified)

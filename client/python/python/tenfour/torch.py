@@ -6,7 +6,7 @@
 >>> torch.distributed.checkpoint.save(state, storage_writer=tenfour.torch.CheckpointWriter(client, "checkpoints", "step-1"))
 >>> torch.distributed.checkpoint.load(state, storage_reader=tenfour.torch.CheckpointReader(client, "checkpoints", "step-1"))
 
-Data sets can be given to the workers of a ``DataLoader`` however those are started: each makes a client of its own.
+Data sets work with every start method of a ``DataLoader``'s workers: each worker creates its own client.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ BATCHED_BYTES_MAX = 1 << 20
 Transform = Callable[[str, torch.Tensor], Any]
 
 
-class _Objects:
+class _ObjectReader:
     """Reads objects into new tensors, many at once."""
 
     def __init__(self, client: Client, bucket: str, transform: Transform | None, threads: int) -> None:
@@ -43,21 +43,21 @@ class _Objects:
         self.bucket = bucket
         self.transform = transform
         self.threads = threads
-        # By process: after a fork, the threads are the parent's.
+        # One pool per process id, because threads do not survive a fork.
         self._pools: dict[int, ThreadPoolExecutor] = {}
 
     def __getstate__(self) -> dict[str, Any]:
         return {**self.__dict__, "_pools": {}}
 
     def read(self, client: Client, key: str, size: int) -> Any:
-        """One object, of which so many bytes are expected: what `transform` makes of it."""
+        """Reads one object, whose expected size is `size`, and applies `transform`."""
         while True:
             content = torch.empty(size, dtype=torch.uint8)
             try:
                 content = content[: client.get_object_into(self.bucket, key, memory_of(content)).count]
                 return content if self.transform is None else self.transform(key, content)
             except BufferTooSmall:
-                # It was replaced since it was listed.
+                # The object was replaced after it was listed.
                 size = client.head_object(self.bucket, key).size
 
     def convert(self, key: str, body: bytes | Error) -> Any:
@@ -90,8 +90,8 @@ class _Objects:
 class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
     """The objects below a prefix, or those of ``keys``, in their order.
 
-    An item is a tensor of the object's bytes, or what ``transform`` makes of its key and that tensor. Keys and sizes are listed once, when this is
-    made. A ``DataLoader``'s batch is read with one ``get_many``. Objects of more than 1 MiB are read singly by up to ``threads`` threads, on which
+    An item is a tensor of the object's bytes, or the result of ``transform(key, tensor)``. Keys and sizes are listed once, when the data set is
+    created. A ``DataLoader``'s batch is read with one ``get_many``. Objects of more than 1 MiB are read singly by up to ``threads`` threads, on which
     ``transform`` runs too.
     """
 
@@ -105,55 +105,55 @@ class MapDataset(data.Dataset):  # type: ignore[misc, type-arg, unused-ignore]
         transform: Transform | None = None,
         threads: int = 16,
     ) -> None:
-        self._objects = _Objects(client, bucket, transform, threads)
+        self._reader = _ObjectReader(client, bucket, transform, threads)
         if keys is None:
-            self._listed = [(entry.key, entry.size or 0) for entry in client.list_objects(bucket, prefix)]
+            self._keys_and_sizes = [(entry.key, entry.size or 0) for entry in client.list_objects(bucket, prefix)]
         else:
-            # What most objects fit; of others the size is asked for.
-            self._listed = [(key, 64 << 10) for key in keys]
+            # The sizes are unknown. An object that exceeds this guess takes another request.
+            self._keys_and_sizes = [(key, 64 << 10) for key in keys]
 
     @property
     def keys(self) -> list[str]:
         """The objects' keys, by the index of their items."""
-        return [key for key, _ in self._listed]
+        return [key for key, _ in self._keys_and_sizes]
 
     def __len__(self) -> int:
-        return len(self._listed)
+        return len(self._keys_and_sizes)
 
     def __getitem__(self, index: int) -> Any:
-        return self._objects.read(self._objects.client.in_this_process(), *self._listed[index])
+        return self._reader.read(self._reader.client.in_this_process(), *self._keys_and_sizes[index])
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        """A batch, as a ``DataLoader`` asks for it."""
-        client = self._objects.client.in_this_process()
-        return [wait() for wait in self._objects.start(client, [self._listed[index] for index in indices])]
+        """Reads one batch of a ``DataLoader``."""
+        client = self._reader.client.in_this_process()
+        return [wait() for wait in self._reader.start(client, [self._keys_and_sizes[index] for index in indices])]
 
 
 class IterableDataset(data.IterableDataset):  # type: ignore[misc, type-arg, unused-ignore]
-    """The objects below a prefix as they are listed, for buckets that are too large to be listed before.
+    """The objects below a prefix, read while they are listed. For buckets that are too large to list in advance.
 
-    Items are those of :class:`MapDataset`. Every worker of a ``DataLoader``, and every rank where ``torch.distributed`` is initialised when this is
-    made, gets others. Objects are read in batches of ``threads``, one batch ahead.
+    Items are those of :class:`MapDataset`. The objects are divided among the workers of a ``DataLoader``, and among the ranks if
+    ``torch.distributed`` is initialised before the data set is created. Objects are read in batches of ``threads``, one batch ahead.
     """
 
     def __init__(
         self, client: Client, bucket: str, prefix: str = "", *, transform: Transform | None = None, threads: int = 16
     ) -> None:
-        self._objects = _Objects(client, bucket, transform, threads)
+        self._reader = _ObjectReader(client, bucket, transform, threads)
         self._prefix = prefix
         is_distributed = distributed.is_available() and distributed.is_initialized()
         self._rank = distributed.get_rank() if is_distributed else 0
         self._ranks = distributed.get_world_size() if is_distributed else 1
 
     def __iter__(self) -> Iterator[Any]:
-        client = self._objects.client.in_this_process()
+        client = self._reader.client.in_this_process()
         worker = data.get_worker_info()
         workers, number = (worker.num_workers, worker.id) if worker else (1, 0)
-        listed = client.list_objects(self._objects.bucket, self._prefix)
+        listed = client.list_objects(self._reader.bucket, self._prefix)
         own = islice(listed, self._rank * workers + number, None, self._ranks * workers)
         reading: deque[Callable[[], Any]] = deque()
-        while batch := [(entry.key, entry.size or 0) for entry in islice(own, self._objects.threads)]:
-            reading.extend(self._objects.start(client, batch))
+        while batch := [(entry.key, entry.size or 0) for entry in islice(own, self._reader.threads)]:
+            reading.extend(self._reader.start(client, batch))
             while len(reading) > len(batch):
                 yield reading.popleft()()
         while reading:
