@@ -180,7 +180,7 @@ impl ImportStatus {
             "versions_done": progress.copied.versions, "bytes_done": self.done_bytes(),
             "versions_total": progress.counted.versions, "bytes_total": progress.counted.bytes, "is_counted": progress.counted.is_done,
             "percent": self.percent(), "bytes_per_second": progress.bytes_per_second, "seconds_left": self.seconds_left(),
-            "unverified_versions": progress.unverified_versions, "failed_keys": progress.failed_keys,
+            "failed_keys": progress.failed_keys,
             "failures": progress.failures.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect::<Vec<_>>(),
         })
     }

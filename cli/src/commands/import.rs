@@ -174,13 +174,6 @@ fn print_status(session: &Session, import: &ImportStatus) {
     for (key, reason) in &progress.failures {
         outln!(session, "  {}: {reason}", escape_unprintable(key));
     }
-    if progress.unverified_versions > 0 {
-        outln!(
-            session,
-            "  unverified versions, without a checksum or MD5 at the source: {}; `tenfour import verify --read-data` compares their bytes",
-            progress.unverified_versions
-        );
-    }
     if import.state() == "copied" {
         outln!(
             session,

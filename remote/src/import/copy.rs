@@ -2,6 +2,9 @@
 //!
 //! A multipart object is copied one part at a time, so that it keeps its part boundaries and its
 //! ETag can be recomputed. A crash leaves an upload behind, which `Import::abort_uploads` removes.
+//!
+//! If the source has neither a checksum nor an MD5 for the object, it is read a second time, and
+//! both reads must have the same checksum.
 
 use super::history::SourceVersion;
 use super::pace::Pace;
@@ -11,7 +14,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
-use tenfour_ops::checksum::{self, Hashers};
+use tenfour_ops::checksum::{self, Hasher, Hashers};
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::transfer::{
@@ -28,14 +31,6 @@ use tenfour_types::{
 const CONCURRENT_PARTS: usize = 4;
 /// Internal header that marks the uploads of the background job. The object does not get it.
 pub(super) const JOB_HEADER: &str = "x-tenfour-job";
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum CopyOutcome {
-    /// The data matches a checksum or the ETag, or there was nothing to copy.
-    Verified,
-    /// Only the size could be compared.
-    Unverified,
-}
 
 /// Reads or copies one version of an object at the source.
 pub(super) struct SourceObject<'a> {
@@ -105,13 +100,13 @@ impl SourceObject<'_> {
 
     /// Copies the version. Also succeeds if the version has already been imported, or if its key
     /// has a tombstone.
-    pub(super) async fn copy(&self, pace: &Pace) -> Result<CopyOutcome, ImportError> {
+    pub(super) async fn copy(&self, pace: &Pace) -> Result<(), ImportError> {
         let result = match self.version.etag.and_then(|etag| etag.parts) {
             _ if self.version.is_marker => {
                 self.identity()
                     .place_marker(&*self.import.backend, self.import, self.key)
                     .await?;
-                Ok(CopyOutcome::Verified)
+                Ok(())
             }
             Some(part_count) if self.can_read_parts(part_count).await? => {
                 self.copy_parts(part_count, pace).await
@@ -121,7 +116,7 @@ impl SourceObject<'_> {
         match result {
             Err(ImportError::Local(
                 OpError::PreconditionFailed | OpError::Write(WriteError::PreconditionFailed),
-            )) => Ok(CopyOutcome::Verified),
+            )) => Ok(()),
             result => result,
         }
     }
@@ -190,7 +185,7 @@ impl SourceObject<'_> {
         }
     }
 
-    async fn copy_whole(&self, pace: &Pace) -> Result<CopyOutcome, ImportError> {
+    async fn copy_whole(&self, pace: &Pace) -> Result<(), ImportError> {
         if self.version.size > PUT_BYTES_MAX {
             return Err(ImportError::Rejected(
                 "the object is larger than 5 GiB and cannot be read in parts; re-upload it to the source as a multipart upload".to_owned(),
@@ -208,14 +203,14 @@ impl SourceObject<'_> {
             expected_digests.checksum_kinds(),
             pace,
         );
-        download.expected_digests = Some(expected_digests);
+        download.verification = Some((self, expected_digests));
         let destination = Destination::Object {
             key: self.key.clone(),
             headers,
             precondition: Precondition::None,
         };
         self.store(&encryption, destination, &mut download).await?;
-        Ok(download.outcome)
+        Ok(())
     }
 
     async fn store(
@@ -235,7 +230,7 @@ impl SourceObject<'_> {
         })
     }
 
-    async fn copy_parts(&self, part_count: u32, pace: &Pace) -> Result<CopyOutcome, ImportError> {
+    async fn copy_parts(&self, part_count: u32, pace: &Pace) -> Result<(), ImportError> {
         let head = self.head().await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let mut upload_headers = headers.clone();
@@ -276,7 +271,8 @@ impl SourceObject<'_> {
                 .buffered(CONCURRENT_PARTS)
                 .try_collect()
                 .await?;
-            self.complete_upload(upload, &parts, headers, &encryption, &expected_digests)
+            let digests = self.verify_parts(&parts, &expected_digests, pace).await?;
+            self.complete_upload(upload, &parts, digests, headers, &encryption)
                 .await
         }
         .await;
@@ -319,14 +315,31 @@ impl SourceObject<'_> {
         ))
     }
 
-    async fn complete_upload(
+    /// Verifies the digests of the whole object. Returns them with the checksums to store.
+    async fn verify(
         &self,
-        upload: UploadId,
-        parts: &[(PartRef, BodySummary)],
-        headers: Headers,
-        encryption: &WriteEncryption,
+        computed: BodySummary,
         expected_digests: &ExpectedDigests,
-    ) -> Result<CopyOutcome, ImportError> {
+        pace: &Pace,
+    ) -> Result<BodySummary, ImportError> {
+        let etag = computed.etag;
+        let (checksums, is_verified) = expected_digests.compare(etag, computed.checksums)?;
+        if !is_verified {
+            let checksum = checksums.first().ok_or_else(|| {
+                ImportError::Rejected("no checksum was computed for the object".to_owned())
+            })?;
+            let response = self.request(Method::GET).send().await?;
+            compare_second_read(response, checksum, pace).await?;
+        }
+        Ok(BodySummary { etag, checksums })
+    }
+
+    async fn verify_parts(
+        &self,
+        parts: &[(PartRef, BodySummary)],
+        expected_digests: &ExpectedDigests,
+        pace: &Pace,
+    ) -> Result<BodySummary, ImportError> {
         if parts.iter().map(|(part, _)| part.bytes).sum::<u64>() != self.version.size {
             return Err(ImportError::Rejected(
                 "the object's part sizes at the source do not add up to its total size".to_owned(),
@@ -353,7 +366,22 @@ impl SourceObject<'_> {
             }
             computed_checksums.extend(checksum::from_parts(kind, false, &part_checksums));
         }
-        let (checksums, outcome) = expected_digests.verify(etag, computed_checksums)?;
+        let computed = BodySummary {
+            etag,
+            checksums: computed_checksums,
+        };
+        self.verify(computed, expected_digests, pace).await
+    }
+
+    async fn complete_upload(
+        &self,
+        upload: UploadId,
+        parts: &[(PartRef, BodySummary)],
+        digests: BodySummary,
+        headers: Headers,
+        encryption: &WriteEncryption,
+    ) -> Result<(), ImportError> {
+        let BodySummary { etag, checksums } = digests;
         let (headers, attributes): (Headers, Attributes) = attributes::split(headers);
         let build_command = |bucket: &AuthorizedBucket, version| {
             let body = Body::Parts {
@@ -384,7 +412,7 @@ impl SourceObject<'_> {
             .backend
             .commit(&encryption.guard(self.import), self.key, &build_command)
             .await?;
-        Ok(outcome)
+        Ok(())
     }
 }
 
@@ -419,6 +447,25 @@ fn content_length(response: &Response) -> Result<u64, RemoteError> {
     })
 }
 
+/// Fails unless the response's body has the checksum of the first read.
+async fn compare_second_read(
+    mut response: Response,
+    first_checksum: &Checksum,
+    pace: &Pace,
+) -> Result<(), ImportError> {
+    let mut hasher = Hasher::new(first_checksum.kind);
+    while let Some(chunk) = response.next_chunk().await? {
+        hasher.update(&chunk);
+        pace.throttle(chunk.len()).await;
+    }
+    if hasher.finish().value != first_checksum.value {
+        return Err(ImportError::Rejected(
+            "two reads of the object from the source returned different data".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
 /// The ETag and checksums that the source reports for an object.
 struct ExpectedDigests {
     etag: Option<ETag>,
@@ -441,12 +488,13 @@ impl ExpectedDigests {
         }
     }
 
-    /// Compares the computed ETag and checksums with the source's. Returns the checksums to store.
-    fn verify(
+    /// Compares the computed ETag and checksums with the source's. Returns the checksums to store,
+    /// and whether the source had anything to compare with.
+    fn compare(
         &self,
         etag: ETag,
         mut computed_checksums: Vec<Checksum>,
-    ) -> Result<(Vec<Checksum>, CopyOutcome), ImportError> {
+    ) -> Result<(Vec<Checksum>, bool), ImportError> {
         let mismatch_error = |name: &str| {
             ImportError::Rejected(format!(
                 "the downloaded data does not match its {name} at the source"
@@ -467,13 +515,13 @@ impl ExpectedDigests {
             }
         }
         if !checksums.is_empty() {
-            return Ok((checksums, CopyOutcome::Verified));
+            return Ok((checksums, true));
         }
         computed_checksums.truncate(1);
         match self.etag == Some(etag) {
-            true => Ok((computed_checksums, CopyOutcome::Verified)),
+            true => Ok((computed_checksums, true)),
             false if self.is_etag_md5 && has_same_part_count => Err(mismatch_error("ETag")),
-            false => Ok((computed_checksums, CopyOutcome::Unverified)),
+            false => Ok((computed_checksums, false)),
         }
     }
 }
@@ -486,8 +534,7 @@ struct Download<'a> {
     hashers: Option<Hashers>,
     pace: &'a Pace,
     /// `None` for a part, because parts are verified together when the upload is completed.
-    expected_digests: Option<ExpectedDigests>,
-    outcome: CopyOutcome,
+    verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
     /// The cause of a failure, which `SourceError` cannot express.
     error: Option<ImportError>,
 }
@@ -505,8 +552,7 @@ impl<'a> Download<'a> {
             chunk: Bytes::new(),
             hashers: Some(Hashers::new(checksum_kinds)),
             pace,
-            expected_digests: None,
-            outcome: CopyOutcome::Unverified,
+            verification: None,
             error: None,
         }
     }
@@ -571,23 +617,54 @@ impl Source for Download<'_> {
         let etag = digests
             .md5
             .map_or(digests.etag, |md5| ETag { md5, parts: None });
-        let mut checksums = self
+        let checksums = self
             .hashers
             .take()
             .map(|hashers| hashers.finish(&digests))
             .unwrap_or_default();
-        if let Some(expected_digests) = self.expected_digests.take() {
-            (checksums, self.outcome) = expected_digests
-                .verify(etag, checksums)
-                .map_err(|error| self.record_failure(error))?;
-        }
-        Ok(BodySummary { etag, checksums })
+        let computed = BodySummary { etag, checksums };
+        let Some((object, expected_digests)) = self.verification.take() else {
+            return Ok(computed);
+        };
+        let result = object.verify(computed, &expected_digests, self.pace).await;
+        result.map_err(|error| self.record_failure(error))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::Endpoint;
+    use std::io::{BufRead as _, BufReader, Write as _};
+
+    /// Returns the response of a mock server that sends `body`.
+    async fn response_with(body: &'static str) -> Response {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut lines = BufReader::new(&stream).lines();
+            while !lines.next().unwrap().unwrap().is_empty() {}
+            let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}", body.len());
+            let response = format!("{head}\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).unwrap();
+        });
+        let endpoint = Endpoint::new(&url, "us-east-1", "key").unwrap();
+        let client = RemoteClient::new(endpoint, "secret").unwrap();
+        let request = client.request(Method::GET, "bucket", "key");
+        request.send().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn second_read_must_match_the_first() {
+        let mut hasher = Hasher::new(ChecksumKind::Crc64Nvme);
+        hasher.update(b"first");
+        let (checksum, pace) = (hasher.finish(), Pace::new(None));
+        let same = compare_second_read(response_with("first").await, &checksum, &pace).await;
+        assert!(same.is_ok(), "{same:?}");
+        let damaged = compare_second_read(response_with("fjrst").await, &checksum, &pace).await;
+        assert!(matches!(damaged, Err(ImportError::Rejected(_))));
+    }
 
     #[test]
     fn data_is_verified_against_source_checksums_or_etag() {
@@ -600,7 +677,7 @@ mod tests {
             value: vec![byte; 4],
             parts: None,
         };
-        let (verified, unverified) = (Some(CopyOutcome::Verified), Some(CopyOutcome::Unverified));
+        let (verified, unverified) = (Some(true), Some(false));
         for (source_etag, is_etag_md5, checksums, expected_outcome) in [
             (etag(1, None), true, vec![], verified),
             (etag(2, None), true, vec![], None),
@@ -615,7 +692,7 @@ mod tests {
                 checksums,
             };
             let outcome = expected_digests
-                .verify(etag(1, None), vec![crc(1)])
+                .compare(etag(1, None), vec![crc(1)])
                 .ok()
                 .map(|(_, outcome)| outcome);
             assert_eq!(outcome, expected_outcome, "{source_etag} {is_etag_md5}");

@@ -39,7 +39,6 @@ struct KeyReport {
     key: String,
     versions: u64,
     bytes: u64,
-    unverified_versions: u64,
     failure: Option<ImportError>,
 }
 
@@ -235,14 +234,8 @@ impl Import {
         };
         let mut delays = RETRY_DELAYS.into_iter();
         loop {
-            let error = match self.pull(&history, state, pace).await {
-                Ok(unverified_versions) => {
-                    return Ok(KeyReport {
-                        unverified_versions,
-                        ..report
-                    });
-                }
-                Err(error) => error,
+            let Err(error) = self.pull(&history, state, pace).await else {
+                return Ok(report);
             };
             let delay = delays.next();
             sleep(delay.unwrap_or_default().scaled()).await;
@@ -271,7 +264,6 @@ impl Import {
     fn add_report(&self, progress: &mut ImportProgress, report: KeyReport) {
         progress.copied.versions += report.versions;
         progress.copied.bytes = progress.copied.bytes.saturating_add(report.bytes);
-        progress.unverified_versions += report.unverified_versions;
         if let Some(error) = report.failure {
             tracing::warn!(bucket = %self.bucket.name, key = ?report.key, %error, "failed to import a key");
             progress.failed_keys += 1;

@@ -43,8 +43,15 @@ impl Pace {
             .ok()
     }
 
-    /// Counts received bytes, and waits until they are due.
+    /// Like `throttle`, and counts the bytes as progress.
     pub(super) async fn consume(&self, bytes: usize) {
+        self.throttle(bytes).await;
+        self.received_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Waits until the rate limit allows for bytes that were just received.
+    pub(super) async fn throttle(&self, bytes: usize) {
         if let Some(rate) = self.bytes_per_second {
             let due_at = {
                 let (mut due_at, now) = (self.due_at.lock(), Instant::now());
@@ -54,8 +61,6 @@ impl Pace {
             };
             sleep_until(due_at).await;
         }
-        self.received_bytes
-            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     pub(super) fn received_bytes(&self) -> u64 {

@@ -1,6 +1,6 @@
 //! Brings a key's missing versions here, newest first. Concurrent pulls share each copy.
 
-use super::copy::{CopyOutcome, SourceObject};
+use super::copy::SourceObject;
 use super::history::{History, SourceVersion};
 use super::pace::Pace;
 use super::{CopyId, Import, ImportError, Imports};
@@ -26,26 +26,23 @@ impl Drop for Claim<'_> {
 
 impl Import {
     /// Copies the versions of `history` that are missing. Stops at the first failure, so that no
-    /// version arrives before a newer one. Returns the number of unverified copies.
+    /// version arrives before a newer one.
     pub(super) async fn pull(
         &self,
         history: &History,
         state: ImportedKey,
         pace: &Pace,
-    ) -> Result<u64, ImportError> {
-        let mut unverified_count = 0;
+    ) -> Result<(), ImportError> {
         for version in history.versions.iter().take_while(|_| !state.has_tombstone) {
             let is_here = match version.id.is_null() {
                 true => state.null_version >= Some(version.id),
                 false => state.has_versions && self.has_version(&history.key, version.id).await?,
             };
-            if !is_here
-                && self.copy_once(&history.key, *version, pace).await? == CopyOutcome::Unverified
-            {
-                unverified_count += 1;
+            if !is_here {
+                self.copy_once(&history.key, *version, pace).await?;
             }
         }
-        Ok(unverified_count)
+        Ok(())
     }
 
     /// Pulls for a request, without the job's rate limit. The pull continues after `max_wait`, and
@@ -68,7 +65,7 @@ impl Import {
             import.pull(&history, state, &Pace::new(None)).await
         });
         match timeout_at(deadline, task).await {
-            Ok(Ok(result)) => result.map(drop),
+            Ok(Ok(result)) => result,
             _ => Err(ImportError::InProgress),
         }
     }
@@ -104,14 +101,14 @@ impl Import {
         key: &ObjectKey,
         version: SourceVersion,
         pace: &Pace,
-    ) -> Result<CopyOutcome, ImportError> {
+    ) -> Result<(), ImportError> {
         let _claim = loop {
             match self.claim(self.copy_id(key, version.id, pace.is_limited())) {
                 Ok(claim) => break claim,
                 Err(mut other_copy) => drop(other_copy.changed().await),
             }
             if self.has_version(key, version.id).await? {
-                return Ok(CopyOutcome::Verified);
+                return Ok(());
             }
         };
         let client = self.client().await?;

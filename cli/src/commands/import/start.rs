@@ -43,8 +43,8 @@ pub struct StartArguments {
     /// Number of keys that are copied at once [default: 32].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: Option<u16>,
-    /// Accept objects whose ETag is not their MD5, as some stores have them. They are counted as
-    /// unverified, unless they have a checksum.
+    /// Accept objects whose ETag is not their MD5, as in some stores. Unless they have a checksum,
+    /// they are verified by a second read.
     #[arg(long)]
     opaque_etags: bool,
     #[command(flatten)]

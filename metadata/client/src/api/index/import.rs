@@ -43,8 +43,6 @@ pub struct ImportProgress {
     /// Recent rates.
     pub versions_per_second: u64,
     pub bytes_per_second: u64,
-    /// Versions for which the source had neither a checksum nor an MD5 to compare with.
-    pub unverified_versions: u64,
     pub failed_keys: u64,
     /// The first failed keys, with the reasons.
     pub failures: Vec<(String, String)>,
