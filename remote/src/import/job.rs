@@ -218,8 +218,8 @@ impl Import {
         }
     }
 
-    /// Copies a key, with retries. Only a failure that is the key's own is reported as such: it
-    /// persists although the source can be listed, and is not this cluster's.
+    /// Copies a key, with retries. The key is reported as failed if the error persists while the
+    /// source and this cluster respond. Any other error is returned, and interrupts the pass.
     async fn copy_key(
         &self,
         mut history: History,
@@ -279,8 +279,15 @@ impl Import {
 
 /// Whether an error comes from the state of the cluster or the bucket, such as an outage, a quota
 /// or a missing encryption key. Skipping the key would then only make the next one fail.
+///
+/// `Metadata` errors do not count, because they include rejections of one key's command. An outage
+/// of the metadata service fails the query that follows each attempt, or the next checkpoint.
 fn affects_all_keys(error: &OpError) -> bool {
-    error.is_retryable()
+    let is_metadata_error = matches!(
+        error,
+        OpError::Metadata(_) | OpError::Write(WriteError::Metadata(_))
+    );
+    (error.is_retryable() && !is_metadata_error)
         || matches!(
             error,
             OpError::Access(_)
@@ -300,6 +307,7 @@ fn affects_all_keys(error: &OpError) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tenfour_metadata_client::api::IndexRejection;
     use tenfour_ops::transfer::AccessError;
 
     #[test]
@@ -312,6 +320,8 @@ mod tests {
             assert!(affects_all_keys(&error), "{error}");
         }
         for error in [
+            OpError::from(IndexRejection::Malformed(String::new())),
+            OpError::Write(WriteError::Metadata(String::new())),
             OpError::TooLarge,
             OpError::InvalidPart(1),
             OpError::PartTooSmall(1),
