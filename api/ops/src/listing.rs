@@ -11,6 +11,8 @@ use tenfour_metadata_client::api::{Config, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 
+/// Request header that marks a listing as part of an import. See [`check_import_source`].
+pub const IMPORT_HEADER: &str = "x-tenfour-import";
 /// Maximum number of attempts when buckets or users change during a listing.
 const ATTEMPTS_MAX: usize = 4;
 /// Format version, stored as the first byte of a token.
@@ -124,6 +126,23 @@ where
     Err(OpError::Metadata(
         "failed to authorize the listing: too many concurrent changes to buckets and users".into(),
     ))
+}
+
+/// Fails if the bucket is being imported, and so cannot be the source of another import. Buckets
+/// that import from each other would otherwise forward requests in a loop. An import lists a key
+/// before it reads it, so other requests need no check.
+pub async fn check_import_source(
+    backend: &dyn Backend,
+    access_request: &AccessRequest,
+) -> Result<(), OpError> {
+    let config = backend.refresh_config().await?;
+    let settings = config.bucket_settings(access_request.check(&config)?.id);
+    if settings.documents.contains_key(IMPORT_DOCUMENT) {
+        return Err(OpError::Invalid(
+            "The bucket is itself being imported. Finish or cancel that import before importing from it.".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Encodes a continuation token for the page that follows `last_key`.

@@ -4,6 +4,7 @@ use super::{Method, RemoteClient, RemoteError, invalid_response};
 use std::cmp::Reverse;
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::dates::parse_iso_date;
+use tenfour_ops::listing::IMPORT_HEADER;
 use tenfour_outbound::percent::percent_decode;
 use tenfour_types::ETag;
 use tenfour_types::xml::{element_text, elements, elements_of, has_root};
@@ -20,6 +21,8 @@ pub struct ListQuery {
     /// The previous page's [`Listing::continuation`], which takes precedence over `after`.
     pub continuation: Vec<(&'static str, String)>,
     pub limit: u32,
+    /// Makes a tenfour reject the listing if the bucket is itself being imported.
+    pub is_for_import: bool,
 }
 
 /// One page of a listing.
@@ -67,6 +70,9 @@ impl RemoteClient {
                     .as_deref()
                     .filter(|_| query.continuation.is_empty()),
             );
+        if query.is_for_import {
+            request = request.header(IMPORT_HEADER, "1");
+        }
         for (name, value) in &query.continuation {
             request = request.query(name, value);
         }

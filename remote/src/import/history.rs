@@ -227,7 +227,10 @@ impl Import {
     }
 
     async fn list_source(&self, query: &ListQuery) -> Result<Listing, RemoteError> {
-        let mut query = query.clone();
+        let mut query = ListQuery {
+            is_for_import: true,
+            ..query.clone()
+        };
         // MinIO rejects a marker outside the prefix.
         if let Some(after) = query
             .after

@@ -231,8 +231,8 @@ impl Import {
                 .clone()
                 .filter(|delimiter| !delimiter.is_empty()),
             after: request.after.as_ref().map(|(key, _)| key.clone()),
-            continuation: Vec::new(),
             limit: request.limit.saturating_add(1),
+            ..ListQuery::default()
         };
         let (mut scan, limit) = (SourceScan::new(self, query), request.limit as usize);
         for page_count in 1..=EMPTY_PAGES_MAX {

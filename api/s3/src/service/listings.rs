@@ -165,6 +165,11 @@ impl Operations {
         request: S3Request<ListObjectsV2Input>,
     ) -> S3Result<S3Response<ListObjectsV2Output>> {
         let access = access_request(&request, &request.input.bucket)?;
+        if request.headers.contains_key(listing::IMPORT_HEADER) {
+            listing::check_import_source(&*self.backend, &access)
+                .await
+                .map_err(to_s3_error)?;
+        }
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;

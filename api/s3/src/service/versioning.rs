@@ -107,6 +107,11 @@ impl Operations {
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
+        if request.headers.contains_key(listing::IMPORT_HEADER) {
+            listing::check_import_source(&*self.backend, &access)
+                .await
+                .map_err(to_s3_error)?;
+        }
         let bucket = access
             .resolve_bucket(&*self.backend)
             .await

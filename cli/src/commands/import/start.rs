@@ -213,6 +213,7 @@ async fn probe(source: S3Bucket<'_>, target: Option<&Bucket>) -> Result<bool> {
             &ListQuery {
                 with_versions,
                 limit: 1,
+                is_for_import: true,
                 ..ListQuery::default()
             },
         )
