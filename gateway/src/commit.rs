@@ -15,7 +15,7 @@ use crate::failpoints;
 use crate::gateway::Gateway;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IndexDone, VersionedIndexResponse};
+use tenfour_metadata_client::api::index::{IndexDone, TOMBSTONES_DOCUMENT, VersionedIndexResponse};
 use tenfour_metadata_client::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
@@ -135,7 +135,8 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        let mut is_import_prepared = false;
+        // The configuration under which the command was prepared for the bucket's import.
+        let mut prepared_config = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
@@ -143,21 +144,20 @@ impl Gateway {
             let ticket = self.lease().allocate_command();
             let command_id = ticket.id();
             let command = make_command(&authorization.bucket, command_id);
-            if !is_import_prepared
+            if prepared_config != Some(authorization.config_version)
                 && let Some(dependency) = Dependency::of(&command)
                 && authorization
                     .bucket
                     .settings
                     .documents
-                    .contains_key(IMPORT_DOCUMENT)
+                    .contains_key(TOMBSTONES_DOCUMENT)
             {
                 ticket.abandon();
-                // If the import no longer exists, the configuration is stale, and the next attempt
-                // is rejected for that reason.
                 if let Some(import) = self.import(authorization.bucket.id) {
-                    Box::pin(import.prepare(authorizer, key, dependency)).await?;
+                    Box::pin(import.prepare(key, dependency)).await?;
                 }
-                is_import_prepared = true;
+                dependency.add_tombstone(self, authorizer, key).await?;
+                prepared_config = Some(authorization.config_version);
                 continue;
             }
             let command = replication::prepare(

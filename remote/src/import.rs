@@ -20,6 +20,7 @@ pub mod settings;
 pub mod verify;
 mod write;
 
+pub use control::{clear_tombstones, forget_deletions};
 pub use write::Dependency;
 
 use crate::client::{RemoteClient, RemoteError};
@@ -28,7 +29,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, ImportState, ImportedKey};
+use tenfour_metadata_client::api::index::{
+    IMPORT_DOCUMENT, ImportState, ImportedKey, TOMBSTONES_DOCUMENT,
+};
 use tenfour_metadata_client::api::{Bucket, Config, IndexQuery, IndexResponse, ObjectView};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
@@ -63,14 +66,17 @@ pub struct ImportSettings {
 
 impl ImportSettings {
     pub fn for_bucket(config: &Config, bucket: BucketId) -> Option<Self> {
-        serde_json::from_str(
-            config
-                .settings
-                .get(&bucket)?
-                .documents
-                .get(IMPORT_DOCUMENT)?,
-        )
-        .ok()
+        Self::from_document(config, bucket, IMPORT_DOCUMENT)
+    }
+
+    /// Returns the settings of a cancelled import whose tombstones the bucket still keeps.
+    pub fn cancelled(config: &Config, bucket: BucketId) -> Option<Self> {
+        Self::from_document(config, bucket, TOMBSTONES_DOCUMENT)
+            .filter(|_| Self::for_bucket(config, bucket).is_none())
+    }
+
+    fn from_document(config: &Config, bucket: BucketId, name: &str) -> Option<Self> {
+        serde_json::from_str(config.settings.get(&bucket)?.documents.get(name)?).ok()
     }
 
     /// Returns `REMOTE/BUCKET`.

@@ -13,9 +13,11 @@ use tenfour_access::directory::escape_unprintable;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_gateway::Gateway;
 use tenfour_kms::KeysConfig;
+use tenfour_metadata_client::api::Config;
+use tenfour_metadata_client::api::index::TOMBSTONES_DOCUMENT;
 use tenfour_rdma::Fabric;
-use tenfour_remote::import::Import;
 use tenfour_remote::import::verify::{Comparison, Problem};
+use tenfour_remote::import::{Import, ImportSettings, forget_deletions};
 use tenfour_report::imports::{self, ImportStatus};
 use tenfour_types::BucketName;
 
@@ -58,10 +60,15 @@ pub enum ImportCommand {
         master_keys: MasterKeyArguments,
     },
     /// Detach the bucket from its source now. Copied objects stay; all others disappear from it.
+    ///
+    /// The bucket keeps recording deletions, so that a later import does not restore deleted keys.
     Cancel {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]
         bucket: BucketName,
+        /// Discard the record of deletions, also of an import that is already cancelled.
+        #[arg(long)]
+        forget_deletions: bool,
     },
     /// Import MinIO's users, groups, policies and service accounts, with their access keys; exit
     /// status 1 if any is skipped.
@@ -104,19 +111,60 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
                 .with_gateway(Fabric::Auto, master_keys.load(session)?, work)
                 .await
         }
-        ImportCommand::Cancel { bucket } => {
+        ImportCommand::Cancel {
+            bucket,
+            forget_deletions: should_forget,
+        } => {
             let work =
-                async |gateway: &Gateway| Ok(find_import(gateway, &bucket).await?.end().await?);
+                async |gateway: &Gateway| cancel(session, gateway, &bucket, should_forget).await;
             session
                 .with_gateway(Fabric::Auto, KeysConfig::default(), work)
-                .await?;
-            outln!(
-                session,
-                "cancelled the import into {bucket}; the objects already copied are kept"
-            );
-            Ok(())
+                .await
         }
     }
+}
+
+async fn cancel(
+    session: &Session,
+    gateway: &Gateway,
+    name: &BucketName,
+    should_forget: bool,
+) -> Result<()> {
+    let config = gateway.metadata().refresh_config().await?;
+    let import = config.buckets.get(name).and_then(|bucket| {
+        let settings = ImportSettings::for_bucket(&config, bucket.id)
+            .or_else(|| ImportSettings::cancelled(&config, bucket.id))?;
+        gateway.import_with(bucket.id, settings)
+    });
+    let import = import.with_context(|| format!("the bucket {name} is not being imported"))?;
+    import.detach().await?;
+    outln!(
+        session,
+        "cancelled the import into {name}; the objects already copied are kept"
+    );
+    if should_forget {
+        forget_deletions(gateway, gateway.metadata(), import.bucket.id).await?;
+    } else {
+        session.print(cancelled_note(name));
+    }
+    Ok(())
+}
+
+fn cancelled_note(name: &BucketName) -> String {
+    format!(
+        "{name} records deletions, so that another import does not restore deleted keys; if none will follow, run `tenfour import cancel --bucket {name} --forget-deletions`"
+    )
+}
+
+/// Returns the buckets that keep the tombstones of a cancelled import.
+fn cancelled_buckets(config: &Config) -> Vec<BucketName> {
+    let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
+    buckets
+        .keys()
+        .filter(|id| ImportSettings::cancelled(config, **id).is_some())
+        .filter_map(|id| config.bucket_by_id(*id))
+        .map(|bucket| bucket.name.clone())
+        .collect()
 }
 
 async fn find_import(gateway: &Gateway, name: &BucketName) -> Result<Import> {
@@ -149,6 +197,14 @@ async fn show_status(
         }
         tokio::time::sleep(WAIT_POLL_INTERVAL).await;
     };
+    let mut cancelled = cancelled_buckets(&metadata.config());
+    cancelled.retain(|name| bucket.is_none_or(|bucket| bucket == name));
+    for name in &cancelled {
+        session.print(format!(
+            "import into {name}: cancelled\n  {}",
+            cancelled_note(name)
+        ));
+    }
     match bucket {
         Some(bucket) if imports.is_empty() => bail!("the bucket {bucket} is not being imported"),
         None if imports.is_empty() => outln!(session, "no bucket is being imported"),
@@ -156,9 +212,10 @@ async fn show_status(
             .iter()
             .for_each(|import| print_status(session, import)),
     }
-    session.set_result(
-        json!({ "imports": imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>() }),
-    );
+    session.set_result(json!({
+        "imports": imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
+        "cancelled": cancelled.iter().map(BucketName::as_str).collect::<Vec<_>>(),
+    }));
     if should_wait && imports.iter().any(|import| import.progress.failed_keys > 0) {
         return Err(CheckFailed.into());
     }
@@ -233,7 +290,8 @@ async fn finish(session: &Session, import: &Import) -> Result<()> {
             "the import into {bucket} is incomplete: run `tenfour import start` again to copy the rest, or `tenfour import cancel` to keep only what has been copied"
         );
     }
-    import.end().await?;
+    import.detach().await?;
+    forget_deletions(&*import.backend, &import.metadata, import.bucket.id).await?;
     outln!(
         session,
         "finished the import into {bucket}; the source is no longer used"

@@ -1,11 +1,11 @@
 //! Runs the background copy of each import on one live gateway.
 
 use crate::gateway::Gateway;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
-use tenfour_remote::import::{Import, ImportSettings};
+use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, TOMBSTONES_DOCUMENT};
+use tenfour_remote::import::{Import, ImportSettings, clear_tombstones};
 use tenfour_types::{BucketId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -30,9 +30,10 @@ impl Gateway {
     pub fn start_imports(&self) -> ImportTask {
         let gateway = self.clone();
         ImportTask(tokio::spawn(async move {
-            let mut tasks = BTreeMap::new();
+            let (mut tasks, mut buckets_with_tombstones) = (BTreeMap::new(), BTreeSet::new());
             loop {
                 gateway.update_import_tasks(&mut tasks);
+                gateway.clear_deleted_buckets(&mut buckets_with_tombstones);
                 sleep(POLL_INTERVAL).await;
             }
         }))
@@ -60,6 +61,23 @@ impl Gateway {
         }
     }
 
+    /// Removes the tombstones of the `known_buckets` that have been deleted, and updates the set.
+    /// Bucket ids are not reused, so tombstones that a failure leaves behind only take up space.
+    fn clear_deleted_buckets(&self, known_buckets: &mut BTreeSet<BucketId>) {
+        let config = self.metadata().config();
+        let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
+        for bucket in std::mem::replace(known_buckets, buckets.keys().copied().collect()) {
+            if config.bucket_by_id(bucket).is_none() {
+                let metadata = self.metadata().clone();
+                tokio::spawn(async move {
+                    if let Err(error) = clear_tombstones(&metadata, bucket).await {
+                        tracing::warn!(%error, "failed to remove the import tombstones of a deleted bucket");
+                    }
+                });
+            }
+        }
+    }
+
     /// Runs the job whenever it is assigned to this gateway, until this gateway has seen it done.
     async fn run_import(self, import: Import) {
         loop {
@@ -75,7 +93,8 @@ impl Gateway {
         }
     }
 
-    /// An import goes with one of the metadata groups, which spreads several over the gateways.
+    /// An import is assigned to the gateway of one metadata group, chosen by the bucket's id. That
+    /// spreads imports over the gateways.
     async fn wait_for_assignment(&self, bucket: BucketId, is_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();

@@ -5,17 +5,17 @@ use super::{CleanupAccess, Import};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::{
-    IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, IndexDone,
+    IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, IndexDone, TOMBSTONES_DOCUMENT,
 };
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexResponse, UploadView,
 };
 use tenfour_ops::identity::VersionIdentity;
-use tenfour_ops::{OpError, now_ms, upload};
+use tenfour_ops::{Backend, OpError, now_ms, upload};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, ObjectKey};
 
-/// Maximum number of times that the removal of tombstones is interrupted by changes of the config.
+/// Maximum number of attempts to remove tombstones while the configuration keeps changing.
 const CONFLICTS_MAX: usize = 100;
 /// Age at which the upload of a copy for a request is taken to be left over from a crash.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
@@ -76,21 +76,76 @@ fn without_lease(command: IndexCommand, config: ConfigVersion) -> Envelope<Index
     }
 }
 
+async fn set_document(
+    backend: &dyn Backend,
+    bucket: BucketId,
+    name: &str,
+    text: Option<String>,
+) -> Result<(), OpError> {
+    let change = BucketChange::Document {
+        name: name.to_owned(),
+        text,
+    };
+    backend
+        .commit_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
+        .await
+        .map(drop)
+}
+
+/// Removes the tombstones of a bucket that is detached from its source, and stops adding new ones.
+pub async fn forget_deletions(
+    backend: &dyn Backend,
+    metadata: &Metadata,
+    bucket: BucketId,
+) -> Result<(), OpError> {
+    set_document(backend, bucket, TOMBSTONES_DOCUMENT, None).await?;
+    clear_tombstones(metadata, bucket).await
+}
+
+/// Removes a bucket's tombstones and import progress, unless its settings say to keep them.
+pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(), OpError> {
+    'attempts: for _ in 0..CONFLICTS_MAX {
+        let config = metadata.refresh_config().await?;
+        if config
+            .bucket_settings(bucket)
+            .documents
+            .contains_key(TOMBSTONES_DOCUMENT)
+        {
+            return Ok(());
+        }
+        for group in metadata.index_groups() {
+            loop {
+                let envelope = without_lease(IndexCommand::ClearImport { bucket }, config.version);
+                match metadata.commit(group, envelope).await? {
+                    Ok(IndexDone::Deleted { existed: true }) => {}
+                    Ok(_) => break,
+                    Err(IndexRejection::StaleConfig { .. }) => continue 'attempts,
+                    Err(rejection) => return Err(rejection.into()),
+                }
+            }
+        }
+        return Ok(());
+    }
+    Err(OpError::Metadata("failed to remove the import's tombstones: too many concurrent changes to buckets and users".to_owned()))
+}
+
 impl Import {
     /// Starts the import, or changes the settings of the running one. A new pass number makes the
     /// job start over. In effect on every gateway when this returns.
     pub async fn start(&self) -> Result<(), OpError> {
-        // An earlier import may have been interrupted while it ended.
-        self.clear().await?;
-        self.set_document(Some(serde_json::json!(*self.settings).to_string()))
-            .await
+        let (backend, bucket) = (&*self.backend, self.bucket.id);
+        // A crash may have left the tombstones of a finished import.
+        clear_tombstones(&self.metadata, bucket).await?;
+        let text = serde_json::json!(*self.settings).to_string();
+        set_document(backend, bucket, TOMBSTONES_DOCUMENT, Some(text.clone())).await?;
+        set_document(backend, bucket, IMPORT_DOCUMENT, Some(text)).await
     }
 
-    /// Cuts the link to the source, and removes the import's tombstones and uploads.
-    pub async fn end(&self) -> Result<(), OpError> {
-        self.set_document(None).await?;
-        self.abort_uploads(Uploads::All).await?;
-        self.clear().await
+    /// Cuts the link to the source, and aborts the import's uploads. Deletions still leave
+    /// tombstones for a later import, until [`forget_deletions`] is called.
+    pub async fn detach(&self) -> Result<(), OpError> {
+        set_document(&*self.backend, self.bucket.id, IMPORT_DOCUMENT, None).await?;
+        self.abort_uploads(Uploads::All).await
     }
 
     /// Returns the progress of the current pass.
@@ -103,52 +158,8 @@ impl Import {
             .filter(|progress| progress.pass == pass)
             .unwrap_or_else(|| ImportProgress {
                 pass,
-
                 ..ImportProgress::default()
             }))
-    }
-
-    async fn set_document(&self, text: Option<String>) -> Result<(), OpError> {
-        let change = BucketChange::Document {
-            name: IMPORT_DOCUMENT.to_owned(),
-            text,
-        };
-        self.backend
-            .commit_cluster_command(ClusterCommand::ChangeBucket {
-                bucket: self.bucket.id,
-                change,
-            })
-            .await
-            .map(drop)
-    }
-
-    /// Removes the tombstones and the progress, unless the bucket is being imported.
-    async fn clear(&self) -> Result<(), OpError> {
-        let bucket = self.bucket.id;
-        'attempts: for _ in 0..CONFLICTS_MAX {
-            let config = self.metadata.refresh_config().await?;
-            if config
-                .bucket_settings(bucket)
-                .documents
-                .contains_key(IMPORT_DOCUMENT)
-            {
-                return Ok(());
-            }
-            for group in self.metadata.index_groups() {
-                loop {
-                    let envelope =
-                        without_lease(IndexCommand::ClearImport { bucket }, config.version);
-                    match self.metadata.commit(group, envelope).await? {
-                        Ok(IndexDone::Deleted { existed: true }) => {}
-                        Ok(_) => break,
-                        Err(IndexRejection::StaleConfig { .. }) => continue 'attempts,
-                        Err(rejection) => return Err(rejection.into()),
-                    }
-                }
-            }
-            return Ok(());
-        }
-        Err(OpError::Metadata("failed to remove the import's tombstones: too many concurrent changes to buckets and users".to_owned()))
     }
 
     /// Aborts the uploads of interrupted copies. Clients' uploads carry no identity.

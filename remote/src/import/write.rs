@@ -8,8 +8,8 @@ use super::{Import, ImportError};
 use std::time::Duration;
 use tenfour_metadata_client::api::index::DeleteConditions;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
-use tenfour_ops::OpError;
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
+use tenfour_ops::{Backend, OpError};
 use tenfour_types::{ObjectKey, VersionRef, Versioning};
 
 /// How long a change waits for the versions that it depends on. It is shorter than the read
@@ -62,46 +62,46 @@ impl Dependency {
             _ => None,
         }
     }
+
+    /// Adds the tombstone that the command needs, if any. `authorizer` must check the client's
+    /// permissions, because a tombstone deletes a key that has not been imported yet. After a
+    /// crash, the key is either deleted or still complete.
+    pub async fn add_tombstone(
+        self,
+        backend: &dyn Backend,
+        authorizer: &dyn Authorize,
+        key: &ObjectKey,
+    ) -> Result<(), OpError> {
+        let is_deferred = match self {
+            Self::Absence | Self::Version(_) => return Ok(()),
+            Self::Tombstone => false,
+            Self::HistoryAndTombstone => true,
+        };
+        let build_command = |bucket: &AuthorizedBucket, _| IndexCommand::AddImportTombstone {
+            bucket: bucket.id,
+            key: key.clone(),
+            is_deferred,
+        };
+        backend
+            .commit(authorizer, key, &build_command)
+            .await
+            .map(drop)
+    }
 }
 
 impl Import {
-    /// Satisfies a command's dependency. `authorizer` must check the client's permissions, because
-    /// adding a tombstone deletes a key that has not been imported yet. After a crash, the key is
-    /// either deleted or still complete.
-    pub async fn prepare(
-        &self,
-        authorizer: &dyn Authorize,
-        key: &ObjectKey,
-        dependency: Dependency,
-    ) -> Result<(), OpError> {
-        let to_op_error = |error| OpError::from(AccessError::from(error));
-        match dependency {
-            Dependency::Absence => {
-                let exists_at_source =
-                    self.exists_only_at_source(key).await.map_err(to_op_error)?;
-                return if exists_at_source {
-                    Err(OpError::PreconditionFailed)
-                } else {
-                    Ok(())
-                };
-            }
-            Dependency::Version(version) => {
-                return self.fetch(key, version).await.map_err(to_op_error);
-            }
-            Dependency::HistoryAndTombstone => {
-                self.fetch_history(key).await.map_err(to_op_error)?;
-            }
-            Dependency::Tombstone => {}
-        }
-        let add_tombstone = |_: &AuthorizedBucket, _| IndexCommand::AddImportTombstone {
-            bucket: self.bucket.id,
-            key: key.clone(),
-            is_deferred: dependency == Dependency::HistoryAndTombstone,
+    /// Fetches from the source what a command depends on. [`Dependency::add_tombstone`] must follow.
+    pub async fn prepare(&self, key: &ObjectKey, dependency: Dependency) -> Result<(), OpError> {
+        let result = match dependency {
+            Dependency::Absence => match self.exists_only_at_source(key).await {
+                Ok(true) => return Err(OpError::PreconditionFailed),
+                result => result.map(drop),
+            },
+            Dependency::Version(version) => self.fetch(key, version).await,
+            Dependency::HistoryAndTombstone => self.fetch_history(key).await,
+            Dependency::Tombstone => Ok(()),
         };
-        self.backend
-            .commit(authorizer, key, &add_tombstone)
-            .await
-            .map(drop)
+        result.map_err(|error| OpError::from(AccessError::from(error)))
     }
 
     async fn exists_only_at_source(&self, key: &ObjectKey) -> Result<bool, ImportError> {

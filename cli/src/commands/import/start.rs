@@ -81,8 +81,14 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         bail!("the bucket {name} already exists, so --owner cannot apply");
     }
     let running_import = existing_bucket.and_then(|bucket| gateway.import(bucket.id));
+    let cancelled_settings =
+        existing_bucket.and_then(|bucket| ImportSettings::cancelled(&config, bucket.id));
+    // The progress of a cancelled import is still stored, and only a later pass replaces it.
+    let first_pass = cancelled_settings
+        .as_ref()
+        .map_or(0, |settings| settings.pass + 1);
     let mut settings = ImportSettings {
-        pass: now_ms(),
+        pass: now_ms().max(first_pass),
         remote: remote.name,
         bucket: source_name.clone(),
         is_versioned,
@@ -142,6 +148,17 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
     if running_import.is_some() {
         outln!(session, "the import of {source_text} into {name} continues");
     } else {
+        if cancelled_settings.is_some() {
+            outln!(
+                session,
+                "keys that clients deleted since the cancelled import started are not copied"
+            );
+        } else if existing_bucket.is_some() {
+            outln!(
+                session,
+                "the bucket already existed: keys that were deleted from it earlier are copied if the source has them"
+            );
+        }
         outln!(
             session,
             "object ACLs and unfinished multipart uploads are not imported"

@@ -16,6 +16,7 @@ mod versions;
 
 pub use import::{
     IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, ImportScan, ImportState, ImportedKey,
+    TOMBSTONES_DOCUMENT,
 };
 pub use lifecycle::LifecycleScanProgress;
 pub use rejection::IndexRejection;

@@ -5,6 +5,9 @@ use tenfour_types::{MetaGroupId, VersionId};
 
 /// The bucket setting that exists while a bucket is imported.
 pub const IMPORT_DOCUMENT: &str = "import";
+/// The bucket setting that makes deletions leave tombstones. It exists during an import and after
+/// its cancellation, and holds the import's last settings.
+pub const TOMBSTONES_DOCUMENT: &str = "import-tombstones";
 /// The group that stores the progress of all imports. Checkpoints in group 0 would change the config
 /// version, and make every gateway authorize its requests again.
 pub const IMPORT_PROGRESS_GROUP: MetaGroupId = MetaGroupId(1);
