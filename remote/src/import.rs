@@ -8,6 +8,7 @@
 //! needs no request to the source. Before a version is deleted permanently, the key's whole history
 //! is fetched and the key gets a tombstone, so nothing that was deleted can arrive later.
 
+mod attributes;
 mod control;
 mod copy;
 mod history;

@@ -29,7 +29,7 @@ pub enum ImportCommand {
     /// Start copying a bucket. Clients can use it here as soon as this command returns.
     ///
     /// Run it again to change the rate limits of a running import or, once the copy is done, to
-    /// retry failed keys and copy what the source has received since.
+    /// retry failed keys and copy the source's new versions, tags and locks.
     Start(Box<StartArguments>),
     /// Show the progress of imports.
     Status {
@@ -273,7 +273,7 @@ fn summarize(comparison: &Comparison) -> String {
         ..
     } = comparison;
     format!(
-        "{equal} versions equal, {missing} missing, {different} different, {different_attributes} found with other tags or locks, {changed_by_clients} deleted or replaced by clients, {only_here} no longer at the source"
+        "{equal} versions equal, {missing} missing, {different} different, {different_attributes} with tags or locks changed by clients, {changed_by_clients} deleted or replaced by clients, {only_here} no longer at the source"
     )
 }
 

@@ -158,14 +158,7 @@ impl SourceObject<'_> {
         &self,
         head: &ObjectHead,
     ) -> Result<(Headers, WriteEncryption), ImportError> {
-        let mut headers = attributes::join(head.headers.clone(), &head.attributes);
-        if headers.bytes() > HEADERS_BYTES_MAX {
-            return Err(ImportError::Rejected(format!(
-                "the object's metadata and tags exceed {HEADERS_BYTES_MAX} bytes"
-            )));
-        }
-        attributes::parse_attributes(&headers)
-            .map_err(|error| ImportError::Rejected(error.message().to_owned()))?;
+        let mut headers = validated_headers(head)?;
         let encryption = WriteEncryption::for_copy(
             &*self.import.backend,
             &self.import.bucket.name,
@@ -436,6 +429,19 @@ impl Import {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Returns the object's metadata and attributes as headers, if this cluster can store them.
+pub(super) fn validated_headers(head: &ObjectHead) -> Result<Headers, ImportError> {
+    let headers = attributes::join(head.headers.clone(), &head.attributes);
+    if headers.bytes() > HEADERS_BYTES_MAX {
+        return Err(ImportError::Rejected(format!(
+            "the object's metadata and tags exceed {HEADERS_BYTES_MAX} bytes"
+        )));
+    }
+    attributes::parse_attributes(&headers)
+        .map_err(|error| ImportError::Rejected(error.message().to_owned()))?;
+    Ok(headers)
 }
 
 fn content_length(response: &Response) -> Result<u64, RemoteError> {

@@ -26,7 +26,7 @@ impl Drop for Claim<'_> {
 
 impl Import {
     /// Copies the versions of `history` that are missing. Stops at the first failure, so that no
-    /// version arrives before a newer one.
+    /// version arrives before a newer one. The job also updates the tags and locks of the others.
     pub(super) async fn pull(
         &self,
         history: &History,
@@ -40,6 +40,8 @@ impl Import {
             };
             if !is_here {
                 self.copy_once(&history.key, *version, pace).await?;
+            } else if self.is_job && !version.is_marker && !state.has_changed_attributes {
+                self.update_attributes(&history.key, *version).await?;
             }
         }
         Ok(())

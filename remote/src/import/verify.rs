@@ -1,5 +1,6 @@
 //! Compares every version at the source with its copy.
 
+use super::attributes::different_attribute;
 use super::copy::SourceObject;
 use super::history::{SourceScan, SourceVersion};
 use super::{Import, ImportError};
@@ -13,7 +14,7 @@ use tenfour_ops::OpError;
 use tenfour_ops::headers::is_stored;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{Attributes, Headers, ObjectKey, VersionRef};
+use tenfour_types::{Headers, ObjectKey, VersionRef};
 
 const CONCURRENT_LOOKUPS: usize = 64;
 const CONCURRENT_READS: usize = 4;
@@ -32,7 +33,7 @@ pub struct Comparison {
     pub only_here: u64,
     /// The first missing or different versions.
     pub problems: Vec<Problem>,
-    /// Equal except for tags or locks. Either side may have changed them, so this is not an error.
+    /// Equal except for tags or locks, in keys that clients have changed here. This is not an error.
     pub different_attributes: u64,
     /// The first versions whose tags or locks differ.
     pub warnings: Vec<Problem>,
@@ -119,7 +120,7 @@ impl Import {
                             comparison.warnings.push(Problem {
                                 key: key.to_string(),
                                 version_id: id.to_string(),
-                                reason: format!("different {property}, changed here or at the source after the copy"),
+                                reason: format!("different {property}; kept, because a client has changed the key here"),
                             });
                         }
                         (&mut comparison.different_attributes, None)
@@ -221,10 +222,15 @@ impl Import {
             version,
         };
         let source_attributes = source_object.head().await?.attributes;
-        Ok(different_attribute(&source_attributes, attributes).map_or(
-            VersionComparison::Equal,
-            VersionComparison::DifferentAttributes,
-        ))
+        let Some(property) = different_attribute(&source_attributes, attributes) else {
+            return Ok(VersionComparison::Equal);
+        };
+        let state = self.key_state(key).await?;
+        Ok(if state.has_changed_attributes || state.has_tombstone {
+            VersionComparison::DifferentAttributes(property)
+        } else {
+            VersionComparison::Different(property)
+        })
     }
 
     async fn compare_data(
@@ -280,52 +286,5 @@ impl Import {
             }
             () => VersionComparison::Equal,
         })
-    }
-}
-
-/// Names the first of legal hold, retention and tags that differs.
-fn different_attribute(source: &Attributes, local: &Attributes) -> Option<&'static str> {
-    // Some stores keep only whole seconds.
-    let retention = |attributes: &Attributes| {
-        attributes
-            .retention
-            .map(|retention| (retention.mode, retention.until_ms / 1000))
-    };
-    let has_same_tags = source.tags.len() == local.tags.len()
-        && source.tags.iter().all(|tag| local.tags.contains(tag));
-    if source.legal_hold != local.legal_hold {
-        Some("legal hold")
-    } else if retention(source) != retention(local) {
-        Some("retention")
-    } else {
-        (!has_same_tags).then_some("tags")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tenfour_types::{Retention, RetentionMode};
-
-    #[test]
-    fn attributes_are_compared_regardless_of_tag_order_and_milliseconds() {
-        let attributes = |names: [&str; 2], until_ms, legal_hold| Attributes {
-            tags: names.map(|name| (name.to_owned(), String::new())).to_vec(),
-            retention: Some(Retention {
-                mode: RetentionMode::Compliance,
-                until_ms,
-            }),
-            legal_hold,
-            ..Attributes::default()
-        };
-        let local = attributes(["a", "b"], 1000, false);
-        for (source, expected) in [
-            (attributes(["b", "a"], 1999, false), None),
-            (attributes(["a", "c"], 1000, false), Some("tags")),
-            (attributes(["a", "b"], 2000, false), Some("retention")),
-            (attributes(["a", "b"], 1000, true), Some("legal hold")),
-        ] {
-            assert_eq!(different_attribute(&source, &local), expected);
-        }
     }
 }

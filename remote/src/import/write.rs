@@ -6,7 +6,7 @@
 
 use super::{Import, ImportError};
 use std::time::Duration;
-use tenfour_metadata_client::api::index::DeleteConditions;
+use tenfour_metadata_client::api::index::{AttributeChange, DeleteConditions};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_ops::{Backend, OpError};
@@ -23,6 +23,9 @@ pub enum Dependency {
     Absence,
     /// This version must have been imported. `None` means the current version.
     Version(Option<VersionRef>),
+    /// Like `Version`, and the key gets a deferred tombstone, which records a change of its tags or
+    /// locks.
+    Attributes(Option<VersionRef>),
     /// The key must have a tombstone.
     Tombstone,
     /// All versions must have been imported, and the key gets a tombstone if the deletion succeeds.
@@ -40,7 +43,13 @@ impl Dependency {
                 Precondition::Absent => Some(Self::Absence),
                 _ => Some(Self::Version(None)),
             },
-            IndexCommand::ChangeAttributes { version, .. } => Some(Self::Version(*version)),
+            IndexCommand::ChangeAttributes {
+                version, change, ..
+            } => match change {
+                AttributeChange::Imported { .. } => None,
+                AttributeChange::Grants(_) => Some(Self::Version(*version)),
+                _ => Some(Self::Attributes(*version)),
+            },
             IndexCommand::DeleteObject {
                 precondition: Precondition::None,
                 ..
@@ -75,7 +84,7 @@ impl Dependency {
         let is_deferred = match self {
             Self::Absence | Self::Version(_) => return Ok(()),
             Self::Tombstone => false,
-            Self::HistoryAndTombstone => true,
+            Self::Attributes(_) | Self::HistoryAndTombstone => true,
         };
         let build_command = |bucket: &AuthorizedBucket, _| IndexCommand::AddImportTombstone {
             bucket: bucket.id,
@@ -97,7 +106,9 @@ impl Import {
                 Ok(true) => return Err(OpError::PreconditionFailed),
                 result => result.map(drop),
             },
-            Dependency::Version(version) => self.fetch(key, version).await,
+            Dependency::Version(version) | Dependency::Attributes(version) => {
+                self.fetch(key, version).await
+            }
             Dependency::HistoryAndTombstone => self.fetch_history(key).await,
             Dependency::Tombstone => Ok(()),
         };

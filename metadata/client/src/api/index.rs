@@ -279,6 +279,7 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         /// If set, the tombstone takes effect only when a version of the key is deleted permanently.
+        /// Until then, it records whether a client has changed tags or locks.
         is_deferred: bool,
     },
     /// Removes the progress of an ended import, and a batch of its tombstones. Replies `Deleted`,

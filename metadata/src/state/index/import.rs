@@ -1,22 +1,17 @@
-//! Tombstones and progress of imports.
-//!
-//! While a bucket is imported, a key without versions here is looked up at the source. A tombstone
-//! ends that for one key, so that the key stays deleted. Tombstones are in the objects table, so
-//! they follow their keys in a split.
-//!
-//! A tombstone's row holds whether it is active. A deletion that may be rejected is preceded by an
-//! inactive one, which the deletion activates in its own commit.
+//! The commands and queries of imports: adding and clearing [tombstones](super::tombstones), the
+//! state of keys, and progress.
 
+use super::tombstones::{self, Tombstone};
 use super::versions::{self, ObjectPath};
 use super::{IndexTxn, check_bucket_and_key, malformed, reject};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
-    ImportProgress, ImportState, ImportedKey, IndexCommand, IndexDone, IndexReply,
+    ImportProgress, ImportState, ImportedKey, IndexDone, IndexReply,
 };
 use tenfour_types::limits::LIST_KEYS_MAX;
-use tenfour_types::{BucketId, ObjectKey, VersionRef, Versioning};
+use tenfour_types::{BucketId, ObjectKey, VersionRef};
 
 /// Maximum number of tombstones that one command removes.
 const CLEARED_TOMBSTONES_MAX: usize = 4096;
@@ -27,54 +22,12 @@ pub(super) fn add_tombstone(
     is_deferred: bool,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, object)?);
-    let is_active = !is_deferred || has_tombstone(txn.table, object)?;
-    rows::put(
-        txn.table,
-        Space::Objects,
-        keys::import_tombstone(object.0, object.1.as_str()),
-        &is_active,
-    )?;
-    Ok(Ok(IndexDone::Done))
-}
-
-/// Activates the key's deferred tombstone, if `command` has deleted a version permanently.
-pub(super) fn activate_tombstone(
-    table: &mut dyn TableMut,
-    command: &IndexCommand,
-    reply: &IndexReply,
-) -> Result<(), TableError> {
-    let (bucket, key) = match (command, reply) {
-        (
-            IndexCommand::DeleteObject { bucket, key, .. },
-            Ok(IndexDone::Deleted { existed: true }),
-        ) => (bucket, key),
-        (
-            IndexCommand::DeleteVersion {
-                bucket,
-                key,
-                version,
-                marker,
-                ..
-            },
-            Ok(IndexDone::VersionDeleted { id: Some(_), .. }),
-        ) if version.is_some() || marker.versioning == Versioning::Off => (bucket, key),
-        _ => return Ok(()),
-    };
-    let row_key = keys::import_tombstone(*bucket, key.as_str());
-    let is_active: Option<bool> = rows::get(table, Space::Objects, &row_key)?;
-    if is_active == Some(false) {
-        rows::put(table, Space::Objects, row_key, &true)?;
+    if !is_deferred {
+        tombstones::put(txn.table, object, Tombstone::Active)?;
+    } else if tombstones::get(txn.table, object)?.is_none() {
+        tombstones::put(txn.table, object, Tombstone::Deferred)?;
     }
-    Ok(())
-}
-
-pub(super) fn has_tombstone(
-    table: &dyn Table,
-    (bucket, key): ObjectPath<'_>,
-) -> Result<bool, TableError> {
-    let row_key = keys::import_tombstone(bucket, key.as_str());
-    let is_active: Option<bool> = rows::get(table, Space::Objects, &row_key)?;
-    Ok(is_active == Some(true))
+    Ok(Ok(IndexDone::Done))
 }
 
 /// Removes the progress, and a batch of tombstones.
@@ -109,8 +62,10 @@ pub(super) fn query_state(
                 .map(|found_version| found_version.map(|version| version.row.attributes.id))
         };
         let newest_id = find_id(None)?;
+        let tombstone = tombstones::get(table, (bucket, key))?;
         state.keys.push(ImportedKey {
-            has_tombstone: has_tombstone(table, (bucket, key))?,
+            has_tombstone: tombstone == Some(Tombstone::Active),
+            has_changed_attributes: tombstone == Some(Tombstone::AttributesChanged),
             has_versions: newest_id.is_some(),
             null_version: match newest_id {
                 Some(id) if !id.is_null() => find_id(Some(VersionRef::Null))?,

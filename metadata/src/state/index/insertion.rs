@@ -2,7 +2,7 @@
 //! A copy from another store is positioned according to its version id.
 
 use super::versions::{self, FoundVersion, ObjectPath, PriorVersions};
-use super::{IndexTxn, import, reject};
+use super::{IndexTxn, reject, tombstones};
 use crate::state::rows::VersionRow;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::{IndexRejection, NewVersion, Usage};
@@ -41,7 +41,7 @@ impl<'a> Insertion<'a> {
             }
             Self::Placed(attributes) => {
                 let id = attributes.id;
-                if id.foreign.is_some() && import::has_tombstone(txn.table, object)? {
+                if id.foreign.is_some() && tombstones::is_active(txn.table, object)? {
                     return Ok(Err(IndexRejection::PreconditionFailed));
                 }
                 let existing_version = versions::find(txn.table, object, Some(id.to_ref()))?;

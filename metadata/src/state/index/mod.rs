@@ -52,6 +52,7 @@ mod shapes;
 mod slots;
 mod split;
 mod stripes;
+mod tombstones;
 mod usage;
 mod versions;
 
@@ -220,7 +221,7 @@ pub fn apply_index(
             };
             let command = dates::clamp_timestamps(command, dates::cluster_time(txn.table)?);
             let reply = apply_client_command(&mut txn, envelope.id, &lease, &command)?;
-            import::activate_tombstone(txn.table, &command, &reply)?;
+            tombstones::record_change(txn.table, &command, &reply)?;
             if !matches!(
                 reply,
                 Err(IndexRejection::StaleEpoch { .. } | IndexRejection::KeyMoved)

@@ -14,6 +14,7 @@ use super::dates::cluster_time;
 use super::events;
 use super::release::queue_release;
 use super::replication_hooks;
+use super::tombstones;
 use super::usage::{self, UsageRow};
 use super::{IndexTxn, check_bucket_and_key, reject};
 use crate::state::keys;
@@ -435,6 +436,24 @@ pub(super) fn change_attributes(
                 return Ok(Err(IndexRejection::Locked));
             }
             row.attributes.retention = *retention;
+        }
+        AttributeChange::Imported {
+            tags,
+            retention,
+            legal_hold,
+        } => {
+            let attributes = &mut row.attributes;
+            if attributes.id.foreign.is_none() || tombstones::has_client_changes(txn.table, object)?
+            {
+                return Ok(Err(IndexRejection::PreconditionFailed));
+            }
+            // The source has already authorized any shortening of a governance retention.
+            if !attributes.can_change_retention(*retention, cluster_time(txn.table)?, true) {
+                return Ok(Err(IndexRejection::Locked));
+            }
+            attributes.tags.clone_from(tags);
+            (attributes.retention, attributes.legal_hold) = (*retention, *legal_hold);
+            attributes.hold_was_set |= *legal_hold;
         }
     }
     // ACLs name users of this cluster, and are not replicated.

@@ -4,8 +4,8 @@ use super::{BUCKET, Replica, delete_command, etag, id, key, put_command};
 use crate::state::is_usage_consistent;
 use crate::table::Space;
 use tenfour_metadata_client::api::index::{
-    DeleteConditions, IndexCommand, IndexDone, IndexQuery, IndexRejection, IndexReply,
-    IndexResponse, NewVersion, Precondition, VersionListEntry, VersionsRequest,
+    AttributeChange, DeleteConditions, IndexCommand, IndexDone, IndexQuery, IndexRejection,
+    IndexReply, IndexResponse, NewVersion, Precondition, VersionListEntry, VersionsRequest,
 };
 use tenfour_types::{Attributes, ForeignId, VersionId, VersionRef, Versioning};
 
@@ -60,6 +60,16 @@ impl KeyHistory {
             manifest,
             stripes,
             attributes,
+        })
+    }
+
+    fn change(&mut self, change: AttributeChange) -> IndexReply {
+        self.run(IndexCommand::ChangeAttributes {
+            bucket: BUCKET,
+            key: key("k"),
+            version: None,
+            change,
+            notification: None,
         })
     }
 
@@ -186,6 +196,46 @@ fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
     assert_eq!(history.place(imported_id(2)), DUPLICATE);
     history.run(add_tombstone).unwrap();
     assert_eq!(history.place(imported_id(2)), DUPLICATE);
+}
+
+#[test]
+fn source_attributes_apply_until_a_client_changes_them() {
+    let from_source = |legal_hold| AttributeChange::Imported {
+        tags: Vec::new(),
+        retention: None,
+        legal_hold,
+    };
+    let rejected = Err(IndexRejection::PreconditionFailed);
+    let mut history = KeyHistory::new();
+    history.place(imported_id(1)).unwrap();
+    history
+        .run(IndexCommand::AddImportTombstone {
+            bucket: BUCKET,
+            key: key("k"),
+            is_deferred: true,
+        })
+        .unwrap();
+    for legal_hold in [true, false] {
+        history.change(from_source(legal_hold)).unwrap();
+        let query = IndexQuery::Object {
+            bucket: BUCKET,
+            key: key("k"),
+            range: None,
+        };
+        let IndexResponse::Object(Some(view)) = history.replica.query(&query) else {
+            panic!("the object is missing");
+        };
+        assert_eq!(view.attributes.legal_hold, legal_hold);
+    }
+    history.change(AttributeChange::LegalHold(true)).unwrap();
+    assert_eq!(history.change(from_source(false)), rejected);
+    // New versions of the key are still imported.
+    history.place(imported_id(2)).unwrap();
+
+    let mut history = KeyHistory::new();
+    let put = history.next_put_command();
+    history.run(put).unwrap();
+    assert_eq!(history.change(from_source(true)), rejected);
 }
 
 #[test]

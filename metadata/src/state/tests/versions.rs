@@ -355,6 +355,7 @@ impl Model {
                         }
                         attributes.retention = *retention;
                     }
+                    AttributeChange::Imported { .. } => unreachable!("the model has no imports"),
                 }
                 let id = attributes.id;
                 self.events.extend(

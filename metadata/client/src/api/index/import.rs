@@ -20,6 +20,8 @@ pub struct ImportedKey {
     /// Whether the key has any version or delete marker here.
     pub has_versions: bool,
     pub null_version: Option<VersionId>,
+    /// Whether a client has changed the tags or locks of one of the key's imported versions.
+    pub has_changed_attributes: bool,
 }
 
 /// The response to an `ImportState` query, in the order of the query.

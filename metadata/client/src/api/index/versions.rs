@@ -52,6 +52,14 @@ pub enum AttributeChange {
     LegalHold(bool),
     /// Replaces the ACL grants.
     Grants(Option<String>),
+    /// Replaces the tags and locks of an imported version with those at the source (from level 4).
+    /// Fails with `PreconditionFailed` if the version is not imported, or if a client has changed
+    /// the tags or locks of one of the key's imported versions.
+    Imported {
+        tags: Vec<(String, String)>,
+        retention: Option<Retention>,
+        legal_hold: bool,
+    },
 }
 
 /// The S3 event notification to send for a change, with details of the request that made the
