@@ -7,6 +7,33 @@ use std::collections::BTreeSet;
 
 pub(super) const ALL_S3: &str = "s3:*";
 
+/// What an `Allow` of `s3:*` becomes. tenfour's `s3:*` would also allow changes that MinIO lacks,
+/// such as public ACLs. The wildcards keep policies with many statements within their size limit.
+pub(super) const ALL_MINIO_ACTIONS: [&str; 22] = [
+    "s3:AbortMultipartUpload",
+    "s3:BypassGovernanceRetention",
+    "s3:CreateBucket",
+    "s3:Delete*",
+    "s3:Get*",
+    "s3:List*",
+    "s3:PutBucketCors",
+    "s3:PutBucketNotification",
+    "s3:PutBucketObjectLockConfiguration",
+    "s3:PutBucketPolicy",
+    "s3:PutBucketTagging",
+    "s3:PutBucketVersioning",
+    "s3:PutEncryptionConfiguration",
+    "s3:PutLifecycleConfiguration",
+    "s3:PutObject",
+    "s3:PutObjectLegalHold",
+    "s3:PutObjectRetention",
+    "s3:PutObjectTagging",
+    "s3:PutObjectVersionTagging",
+    "s3:PutReplicationConfiguration",
+    "s3:Replicate*",
+    "s3:RestoreObject",
+];
+
 /// MinIO's actions on objects.
 const OBJECT_ACTIONS: &[&str] = &[
     "s3:AbortMultipartUpload",
@@ -181,6 +208,12 @@ pub(super) fn matches(pattern: &str, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replacement_of_the_wildcard_covers_every_minio_action() {
+        let patterns = ALL_MINIO_ACTIONS.map(str::to_owned);
+        assert_eq!(to_allow(&all_except(&matching(&patterns))), Actions::new());
+    }
 
     #[test]
     fn wildcards_match_as_in_minio() {

@@ -3,7 +3,7 @@
 //! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, a `Deny`
 //! is widened, and a note says so.
 
-use super::actions::{self, ALL_S3, Actions};
+use super::actions::{self, ALL_MINIO_ACTIONS, ALL_S3, Actions};
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -271,8 +271,10 @@ impl Translator<'_> {
             self.note_lost_actions(original);
         }
         match (self.effect, original.is_negated) {
-            // In tenfour, `*` would include IAM and the cluster's administration.
-            (_, false) if has_pattern("*") || has_pattern(ALL_S3) => {
+            (Effect::Allow, false) if has_pattern("*") || has_pattern(ALL_S3) => {
+                Element::from_patterns(ALL_MINIO_ACTIONS, false)
+            }
+            (Effect::Deny, false) if has_pattern("*") || has_pattern(ALL_S3) => {
                 Element::from_patterns([ALL_S3], false)
             }
             (Effect::Allow, _) => {
@@ -550,6 +552,18 @@ mod tests {
     }
 
     #[test]
+    fn wildcard_allows_no_changes_that_minio_lacks() {
+        let policy = translate_statements(&[statement("Allow", "s3:*", "data/*")]);
+        assert!(allows(&policy, "s3:DeleteObjectVersion", "data/a"));
+        assert!(allows(&policy, "s3:PutBucketCORS", "data"));
+        assert!(!allows(&policy, "s3:PutObjectAcl", "data/a"));
+        for setting in ["Acl", "Logging", "OwnershipControls", "PublicAccessBlock"] {
+            let action = format!("s3:PutBucket{setting}");
+            assert!(!allows(&policy, &action, "data"), "{action}");
+        }
+    }
+
+    #[test]
     fn wildcards_in_bucket_names_match_no_more_than_in_minio() {
         let policy = translate_statements(&[statement("Allow", "s3:*", "*-logs/*")]);
         assert!(allows(&policy, "s3:ListBucket", "web-logs"));
@@ -604,7 +618,12 @@ mod tests {
             statement("Deny", "s3:Put*", "data/*"),
             negated(statement("Deny", "s3:GetObject", "data/*"), "Action"),
         ] {
-            let policy = translate_statements(&[statement("Allow", "s3:*", "*"), deny]);
+            // Another policy of the user may allow everything.
+            let mut policy = translate_statements(&[deny]);
+            let translated: Value = serde_json::from_str(&policy.text).unwrap();
+            let mut statements = translated["Statement"].as_array().unwrap().clone();
+            statements.push(statement("Allow", "s3:*", "*"));
+            policy.text = document(&statements);
             assert!(!allows(&policy, "s3:PutBucketAcl", "data"));
             assert!(allows(&policy, "s3:GetObject", "data/a"));
             assert!(allows(&policy, "s3:PutBucketAcl", "other"));
