@@ -29,7 +29,7 @@ from botocore.credentials import Credentials
 from botocore.exceptions import BotoCoreError, ClientError
 
 MIB = 1 << 20
-BUCKETS = ("plain", "versioned", "locked")
+BUCKETS = ("plain", "versioned", "locked", "suspended")
 ODD_KEYS = ("a b+c", "100%25", "ü/日本語", "q?x=1&y#z", "<&>'\"", "tab\there", "empty/", "long/" + "k" * 200)
 HEAD_FIELDS = ("ETag", "ContentLength", "LastModified", "ContentType", "CacheControl", "Metadata", "ChecksumSHA256", "ChecksumCRC32",
                "ObjectLockMode", "ObjectLockRetainUntilDate", "ObjectLockLegalHoldStatus")
@@ -126,6 +126,29 @@ def upload_parts(bucket: str, key: str, sizes: list[int], **checksum: str) -> No
     minio.complete_multipart_upload(**target, UploadId=upload, MultipartUpload={"Parts": parts})
 
 
+def read_source_histories(bucket: str, prefix: str = "") -> dict[str, list[Version]]:
+    histories = list_versions(minio, bucket, prefix=prefix).items()
+    return {key: [describe(minio, bucket, key, version) if version.md5 else version for version in history] for key, history in histories}
+
+
+def populate_suspended() -> None:
+    """Gives keys a null version or a null delete marker, above or below versions with ids."""
+    put = partial(minio.put_object, Bucket="suspended")
+    put(Key="null-below", Body=b"null")
+    minio.put_bucket_versioning(Bucket="suspended", VersioningConfiguration={"Status": "Enabled"})
+    for key in ("null-below", "null-above", "null-marker", "overwritten", "deleted"):
+        put(Key=key, Body=b"versioned")
+    minio.put_bucket_versioning(Bucket="suspended", VersioningConfiguration={"Status": "Suspended"})
+    for key in ("null-above", "overwritten", "deleted"):
+        put(Key=key, Body=b"null")
+    minio.delete_object(Bucket="suspended", Key="null-marker")
+
+
+def put_retained(data: bytes) -> None:
+    until = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+    minio.put_object(Bucket="locked", Key="retained", Body=data, ChecksumAlgorithm="CRC32", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until)
+
+
 def populate() -> None:
     for bucket in BUCKETS:
         minio.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=bucket == "locked")
@@ -151,14 +174,13 @@ def populate() -> None:
     minio.put_bucket_lifecycle_configuration(Bucket="plain", LifecycleConfiguration={"Rules": [rule]})
     statement = {"Effect": "Deny", "Principal": {"AWS": ["*"]}, "Action": ["s3:PutObject"], "Resource": ["arn:aws:s3:::plain/frozen/*"]}
     minio.put_bucket_policy(Bucket="plain", Policy=json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
-    lock = partial(minio.put_object, Bucket="locked", Body=b"locked", ChecksumAlgorithm="CRC32")
-    lock(Key="retained", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=datetime.now(UTC).replace(microsecond=0) + timedelta(days=1))
-    lock(Key="held", ObjectLockLegalHoldStatus="ON")
+    put_retained(b"locked")
+    minio.put_object(Bucket="locked", Key="held", Body=b"locked", ChecksumAlgorithm="CRC32", ObjectLockLegalHoldStatus="ON")
     default_retention = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "GOVERNANCE", "Days": 3}}}
     minio.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration=default_retention)
+    populate_suspended()
     for bucket in BUCKETS:
-        histories = list_versions(minio, bucket).items()
-        model[bucket] = {key: [describe(minio, bucket, key, version) if version.md5 else version for version in history] for key, history in histories}
+        model[bucket] = read_source_histories(bucket)
 
 
 def current_md5(bucket: str, key: str) -> str | None:
@@ -198,7 +220,8 @@ def record_write(bucket: str, key: str, version_id: str, data: bytes | None) -> 
     if bucket == "plain":
         model[bucket][key] = [version] if version.md5 else []
     else:
-        model[bucket].setdefault(key, []).insert(0, version)
+        # A null version replaces the previous one.
+        model[bucket][key] = [version, *(older for older in model[bucket].get(key, []) if older.id != version_id)]
 
 
 def write(client: Any, bucket: str, key: str, data: bytes | None, **conditions: str) -> None:
@@ -255,6 +278,10 @@ def first_day() -> None:
     assert read(s3, "versioned", "case/5") == current_md5("versioned", "case/5")
     for key in ("retained", "held"):
         assert status_of(partial(s3.delete_object, Bucket="locked", Key=key, VersionId=model["locked"][key][0].id)) == 403
+    write(s3, "suspended", "overwritten", b"replaces the source's null version")
+    write(s3, "suspended", "deleted", None)
+    for key in model["suspended"]:
+        assert read(s3, "suspended", key) == current_md5("suspended", key), key
     for bucket in BUCKETS:
         check_listings(gateways[1], bucket, 5)
 
@@ -269,6 +296,13 @@ def outage() -> None:
         write(s3, bucket, "case/8", None)
         for key in ("rich", "case/7", "case/8"):
             assert read(s3, bucket, key) == current_md5(bucket, key)
+
+
+def cancelled() -> None:
+    """Deletes objects that have arrived. Like those deleted earlier, they must not return with the next import."""
+    key = ODD_KEYS[0]
+    write(s3, "plain", key, None)
+    delete_version(s3, key, model["versioned"][key][0])
 
 
 def write_despite_crashes(bucket: str, key: str, data: bytes | None) -> None:
@@ -297,6 +331,16 @@ def work() -> None:
         assert retry(partial(read, bucket=bucket, key=key)) == current_md5(bucket, key), (bucket, key)
 
 
+def change_source() -> None:
+    """Changes MinIO after the first pass. The rejected DELETE of `retained` must not hide its new version."""
+    put_retained(b"a later version")
+    for key in ("rich", "case/4"):
+        minio.put_object_tagging(Bucket="plain", Key=key, Tagging={"TagSet": [{"Key": "changed", "Value": "at the source"}]})
+    model["locked"] |= read_source_histories("locked", "retained")
+    model["plain"] |= read_source_histories("plain", "rich")
+    assert [version.head["ObjectLockLegalHoldStatus"] == "ON" for version in model["locked"]["retained"]] == [False, True]
+
+
 def compare() -> None:
     """Without MinIO, the buckets equal the model."""
     for bucket in BUCKETS:
@@ -305,6 +349,8 @@ def compare() -> None:
             check_versions(bucket, key)
         assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
         assert s3.get_bucket_tagging(Bucket=bucket)["TagSet"] == [{"Key": "team", "Value": "vision"}]
+    assert s3.get_object_tagging(Bucket="plain", Key="case/4")["TagSet"] == [{"Key": "new", "Value": "tag"}], "the source replaced a client's tags"
+    assert s3.get_bucket_versioning(Bucket="suspended")["Status"] == "Suspended"
     reader = connect(s3.meta.endpoint_url, *READER)
     assert read(reader, "plain", "rich") == current_md5("plain", "rich")
     assert status_of(partial(reader.delete_object, Bucket="plain", Key="rich")) == 403
@@ -314,5 +360,6 @@ def compare() -> None:
     assert s3.get_object_lock_configuration(Bucket="locked")["ObjectLockConfiguration"]["Rule"]["DefaultRetention"]["Days"] == 3
 
 
-{"populate": populate, "first-day": first_day, "outage": outage, "work": work, "compare": compare}[phase]()
+{"populate": populate, "first-day": first_day, "outage": outage, "cancelled": cancelled, "work": work, "change-source": change_source,
+ "compare": compare}[phase]()
 model_file.write_bytes(pickle.dumps(model))

@@ -1,20 +1,21 @@
-//! Imports from a real MinIO, while clients work and processes die. `import_clients.py` is the
-//! clients, and knows what each bucket must contain.
+//! Imports from a real MinIO, while clients work and processes die, and from tenfour itself.
+//! `import_clients.py` plays the clients, and keeps a model of what each bucket must contain.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, python_tool, send_signal,
     tenfour_binary,
 };
 use crate::minio::Minio;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, ClientConfig, OpenOptions};
 use tenfour_daemon::config::{self, GatewayFile};
 use tenfour_rdma::Fabric;
+use tenfour_remote::client::{Endpoint, Method, RemoteClient};
 
-const BUCKETS: [&str; 3] = ["plain", "versioned", "locked"];
+const BUCKETS: [&str; 4] = ["plain", "versioned", "locked", "suspended"];
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Sites {
@@ -23,15 +24,20 @@ struct Sites {
     python: PathBuf,
 }
 
+/// Runs `tenfour` with the words of `line`. `secret_key` is for `remote add`.
+fn run_tenfour(cluster: &TestCluster, secret_key: &str, line: &str) -> Output {
+    Command::new(tenfour_binary())
+        .args(line.split(' '))
+        .args(["--json", "--data"])
+        .arg(&cluster.dir)
+        .env("TENFOUR_REMOTE_SECRET_KEY", secret_key)
+        .output()
+        .expect("failed to run tenfour")
+}
+
 impl Sites {
     fn try_tenfour(&self, line: &str) -> Output {
-        Command::new(tenfour_binary())
-            .args(line.split(' '))
-            .args(["--json", "--data"])
-            .arg(&self.cluster.dir)
-            .env("TENFOUR_REMOTE_SECRET_KEY", Minio::SECRET_KEY)
-            .output()
-            .expect("failed to run tenfour")
+        run_tenfour(&self.cluster, Minio::SECRET_KEY, line)
     }
 
     fn tenfour(&self, line: &str) -> Value {
@@ -111,11 +117,19 @@ impl Sites {
         assert_eq!(&data, b"model");
     }
 
-    fn wait_until(&self, is_reached: impl Fn(&[Value]) -> bool) {
+    fn wait_until_copied(&self) {
+        self.wait_until("import status", |status| {
+            let imports = status["imports"].as_array().expect("a list");
+            imports.iter().all(|import| import["state"] == "copied")
+        });
+    }
+
+    /// Repeats a command until its result satisfies `is_reached`.
+    fn wait_until(&self, line: &str, is_reached: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {
-            let status = self.tenfour("import status");
-            if is_reached(status["imports"].as_array().expect("a list")) {
+            let status = self.tenfour(line);
+            if is_reached(&status) {
                 return;
             }
             assert!(started_at.elapsed() < COPY_TIMEOUT, "{status}");
@@ -179,25 +193,128 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     sites.tenfour("status");
     sites.minio.restart();
 
+    sites.tenfour("import cancel --bucket plain");
+    sites.tenfour("import cancel --bucket versioned");
+    assert_eq!(
+        sites.tenfour("import status")["cancelled"],
+        json!(["plain", "versioned"])
+    );
+    sites.run_clients("cancelled");
+
     for bucket in BUCKETS {
         sites.tenfour(&start(bucket, "--bandwidth 2MiB --concurrency 4"));
     }
     let mut clients = sites.start_clients("work");
+    // Group 1 also stores the progress.
+    sites.tenfour("admin split-group 1 --yes");
     // `tenfour up` starts them again.
     for name in ["gateway-1", "gateway-2", "gateway-1"] {
         std::thread::sleep(Duration::from_secs(3));
         send_signal(&sites.cluster.pids_by_name(name), "-KILL");
     }
-    sites.wait_until(|imports| imports.iter().all(|import| import["state"] == "copied"));
+    sites.wait_until_copied();
+    sites.wait_until("status", |status| {
+        status["metadata_split"]["current"].is_null()
+    });
     // `wait` closes the standard input, which ends the phase.
     assert!(clients.0.wait().expect("an exit status").success());
+
+    sites
+        .minio
+        .mc(&["legalhold", "set", "minio/locked/retained"]);
+    sites.run_clients("change-source");
+    let output = sites.try_tenfour("import verify --bucket locked");
+    let comparison: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert!(
+        comparison["missing"] == 1 && comparison["different"] == 1,
+        "{comparison}"
+    );
+    for bucket in ["plain", "locked"] {
+        sites.tenfour(&start(bucket, "--bandwidth 0"));
+    }
+    sites.wait_until_copied();
 
     for bucket in BUCKETS {
         let comparison = sites.tenfour(&format!("import verify --read-data --bucket {bucket}"));
         assert!(comparison["equal"].as_u64() > Some(0), "{comparison}");
         sites.tenfour(&format!("import finish --bucket {bucket}"));
     }
+    assert_eq!(sites.tenfour("import status")["cancelled"], json!([]));
     sites.tenfour("remote remove old");
     sites.minio.kill();
     sites.run_clients("compare");
+}
+
+/// The cluster is its own remote, so that one cluster can play both ends of a cycle.
+#[test]
+fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
+    let test_dir = TestDirectory::new();
+    let openssl_arguments = "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=tenfour -addext subjectAltName=IP:127.0.0.1 \
+         -addext basicConstraints=critical,CA:FALSE -keyout key.pem -out cert.pem";
+    let output = Command::new("openssl")
+        .args(openssl_arguments.split(' '))
+        .current_dir(test_dir.path())
+        .output()
+        .expect("failed to run openssl");
+    assert!(output.status.success(), "{output:?}");
+    let [certificate, key] =
+        ["cert.pem", "key.pem"].map(|name| test_dir.path().join(name).display().to_string());
+    let cluster = TestCluster::start(
+        &test_dir,
+        1,
+        &[
+            "--nodes",
+            "1",
+            "--tls-certificate",
+            &certificate,
+            "--tls-key",
+            &key,
+        ],
+    );
+    let url = cluster.endpoints[0].replace("http://", "https://");
+    let (access_key, secret_key) = (
+        &cluster.credentials.access_key,
+        &cluster.credentials.secret_key,
+    );
+    let expect_outcome = |should_succeed: bool, line: &str| {
+        let output = run_tenfour(&cluster, secret_key, line);
+        assert_eq!(
+            output.status.success(),
+            should_succeed,
+            "{line}: {output:?}"
+        );
+    };
+    let status_of = |method: Method, bucket: &str, key: &str| {
+        let endpoint = Endpoint {
+            ca_file: Some(PathBuf::from(&certificate)),
+            ..Endpoint::new(&url, "us-east-1", access_key).expect("an endpoint")
+        };
+        block_on(async {
+            let client = RemoteClient::new(endpoint, secret_key).expect("a client");
+            let response = client.request(method, bucket, key).send_unchecked().await;
+            response.expect("a response").status
+        })
+    };
+    for key in ["", "kept", "deleted"] {
+        assert_eq!(status_of(Method::PUT, "first", key), 200);
+    }
+
+    let add_remote = format!("remote add self {url} --access-key {access_key}");
+    expect_outcome(false, &add_remote);
+    expect_outcome(true, &format!("{add_remote} --ca-file {certificate}"));
+    expect_outcome(false, "import start --from self/first --bucket first");
+    expect_outcome(true, "import start --from self/first --bucket second");
+    expect_outcome(false, "import start --from self/second --bucket first");
+    assert_eq!(status_of(Method::DELETE, "second", "deleted"), 204);
+
+    for (cancel_line, expected_status) in [
+        ("import cancel --bucket second", 404),
+        ("import cancel --bucket second --forget-deletions", 200),
+    ] {
+        expect_outcome(true, cancel_line);
+        expect_outcome(true, "import start --from self/first --bucket second");
+        assert_eq!(status_of(Method::GET, "second", "deleted"), expected_status);
+        assert_eq!(status_of(Method::GET, "second", "kept"), 200);
+    }
+    cluster.stop();
 }

@@ -42,6 +42,31 @@ export function operationSteps(page, cluster, { inspect }) {
       await text("Backup complete.");
       await rows.nth(count).waitFor();
     },
+    "the overview shows an import's progress and remaining time": async () => {
+      // The test's cluster has no source to import from, so the import is mocked.
+      const progress = {
+        bucket: "photos",
+        source: "old/<b>photos",
+        state: "copying",
+        versions_done: 12,
+        bytes_done: 4096,
+        bytes_total: 10240,
+        percent: 40,
+        bytes_per_second: 100,
+        seconds_left: 60,
+      };
+      await page.route("**/v1/cluster", async (route) => {
+        const json = await (await route.fetch()).json();
+        await route.fulfill({ json: { ...json, imports: [progress] } });
+      });
+      await link("Overview").click();
+      await text("12 versions from old/<b>photos");
+      await text(/^\d.* left$/);
+      equal(await page.getByRole("progressbar", { name: "Import into photos" }).getAttribute("value"), "40");
+      Object.assign(progress, { state: "interrupted", seconds_left: null });
+      await text("Interrupted");
+      await page.unrouteAll({ behavior: "ignoreErrors" });
+    },
     "the advice fits clusters on hosts and on Kubernetes": async () => {
       // The test's cluster is a local one, so these deployments and the failed disk are mocked.
       await page.route("**/v1/cluster", async (route) => {
