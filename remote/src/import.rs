@@ -42,7 +42,8 @@ use tenfour_types::{BucketId, MetaGroupId, ObjectKey, VersionId, VersionRef};
 use thiserror::Error;
 use tokio::sync::{Semaphore, watch};
 
-/// Maximum number of copies that requests of one gateway wait for.
+/// Maximum number of pulls that one gateway runs at once for waiting requests. A pull copies the
+/// missing versions of one key.
 const DEMAND_PULLS_MAX: usize = 64;
 /// Maximum number of large objects that one gateway copies ahead of the job because they were read.
 const EARLY_PULLS_MAX: usize = 4;
@@ -119,7 +120,7 @@ impl From<ImportError> for AccessError {
     }
 }
 
-/// Identifies the copies that can stand in for each other.
+/// Identifies a copy in progress, so that concurrent pulls of the same version share it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct CopyId {
     bucket: BucketId,
@@ -161,7 +162,7 @@ pub struct Import {
     pub is_job: bool,
 }
 
-/// Authorizes the import's own writes. Once its end is acknowledged, none of them can commit.
+/// Authorizes the import's own writes. None of them can commit after the link has been cut.
 impl Authorize for Import {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let is_importing = config
@@ -293,7 +294,7 @@ impl Import {
         }
     }
 
-    /// Fails if the import has ended, because its tombstones may be gone by then.
+    /// Queries a metadata group. Fails if the import has ended, because its tombstones may be gone.
     async fn query(
         &self,
         group: GroupSelector<'_>,

@@ -17,14 +17,15 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, Object
 
 /// Maximum number of attempts to remove tombstones while the configuration keeps changing.
 const CONFLICTS_MAX: usize = 100;
-/// Age at which the upload of a copy for a request is taken to be left over from a crash.
+/// Age at which a multipart upload that was started for a client's request counts as abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Selects among the import's uploads.
+/// Selects which of the import's multipart uploads to abort.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Uploads {
     All,
-    /// Those of earlier runs of the job, and very old ones. Others may be running on any gateway.
+    /// The uploads of earlier runs of the job, and any older than `ABANDONED_AFTER_MS`. The rest may
+    /// still be in progress on another gateway.
     Abandoned,
 }
 
@@ -162,7 +163,8 @@ impl Import {
             }))
     }
 
-    /// Aborts the uploads of interrupted copies. Clients' uploads carry no identity.
+    /// Aborts the multipart uploads of interrupted copies. They differ from clients' uploads by their
+    /// imported version id.
     pub(super) async fn abort_uploads(&self, selection: Uploads) -> Result<(), OpError> {
         for group in self.metadata.index_groups() {
             let mut after = None;

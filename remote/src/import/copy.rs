@@ -61,7 +61,7 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Describes the version with a HEAD, and fetches its tags.
+    /// Fetches the version's metadata and tags.
     pub(super) async fn head(&self) -> Result<ObjectHead, RemoteError> {
         let response = self.request(Method::HEAD).send().await?;
         let mut head = ObjectHead::parse(&response)?;
@@ -69,7 +69,7 @@ impl SourceObject<'_> {
         Ok(head)
     }
 
-    /// Fetches the tags even if none are announced: some stores count them only in a GET response.
+    /// Fetches the tags even without `x-amz-tagging-count`, which some stores send only for a GET.
     pub(super) async fn add_tags_after_head(
         &self,
         head: &mut ObjectHead,
@@ -86,7 +86,7 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Fetches the object's tags into `head`, if the response to a GET announces any.
+    /// Fetches the object's tags into `head`, if the GET response had a nonzero tag count.
     pub(super) async fn add_tags(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
             let (bucket, version_id) = (&self.import.settings.bucket, self.version_id());

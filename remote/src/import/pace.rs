@@ -10,12 +10,12 @@ use tokio::time::{Instant, sleep_until};
 const MEMORY_MIB: usize = 128;
 /// What a transfer of any size counts for: about one stripe with its parity.
 const TRANSFER_MIB_MAX: u64 = 16;
-/// Unused bandwidth is saved up for this long.
+/// How long unused bandwidth accumulates for a burst.
 const BURST: Duration = Duration::from_millis(100);
 
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
-    /// When the bytes received so far are due at that rate.
+    /// The time by which the rate limit allows all bytes received so far.
     due_at: Mutex<Instant>,
     memory: Semaphore,
     received_bytes: AtomicU64,

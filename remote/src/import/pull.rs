@@ -1,4 +1,4 @@
-//! Brings a key's missing versions here, newest first. Concurrent pulls share each copy.
+//! Pulls a key: copies its missing versions, newest first. Concurrent pulls share each copy.
 
 use super::copy::SourceObject;
 use super::history::{History, SourceVersion};

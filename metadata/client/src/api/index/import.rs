@@ -43,9 +43,10 @@ pub struct ImportProgress {
     pub counted: ImportScan,
     /// The scan that copies them. It includes versions that were already here, or that failed.
     pub copied: ImportScan,
-    /// A second lower bound of the bytes that are done, which advances within large objects too.
+    /// Bytes copied, including those of unfinished objects. Unlike `copied.bytes`, it omits objects
+    /// that were skipped, so the larger of the two is the better estimate.
     pub done_bytes: u64,
-    /// Recent rates.
+    /// This rate and the next are moving averages over the last seconds.
     pub versions_per_second: u64,
     pub bytes_per_second: u64,
     pub failed_keys: u64,
