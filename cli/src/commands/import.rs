@@ -21,7 +21,7 @@ use tenfour_remote::import::{Import, ImportSettings, forget_deletions};
 use tenfour_report::imports::{self, ImportStatus};
 use tenfour_types::BucketName;
 
-const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Subcommands of `tenfour import`.
 #[derive(clap::Subcommand, Clone, Debug)]

@@ -10,8 +10,6 @@ use tenfour_types::{BucketId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// Interval at which the cached configuration is checked for new imports.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ASSIGNMENT_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after an outage of the source or of this cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -31,10 +29,13 @@ impl Gateway {
         let gateway = self.clone();
         ImportTask(tokio::spawn(async move {
             let (mut tasks, mut buckets_with_tombstones) = (BTreeMap::new(), BTreeSet::new());
+            let mut config_changes = gateway.metadata().watch_config();
             loop {
                 gateway.update_import_tasks(&mut tasks);
                 gateway.clear_deleted_buckets(&mut buckets_with_tombstones);
-                sleep(POLL_INTERVAL).await;
+                if config_changes.changed().await.is_err() {
+                    return;
+                }
             }
         }))
     }

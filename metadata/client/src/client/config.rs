@@ -73,6 +73,7 @@ impl Metadata {
         replace_if_newer(&self.shared.config, Arc::new(config), |config| {
             config.version
         });
+        self.shared.config_changes.send_replace(());
         self.config()
     }
 

@@ -141,6 +141,8 @@ struct Shared {
     /// Publishes the map's epoch to waiters.
     epoch: watch::Sender<Epoch>,
     config: ArcSwap<Config>,
+    /// Notified after a config has been cached.
+    config_changes: watch::Sender<()>,
     scope: ConfigScope,
     /// Held while all pages of the config are loaded.
     config_load_lock: Mutex<()>,
@@ -184,6 +186,7 @@ impl Metadata {
             map: ArcSwap::from_pointee(ClusterMap::default()),
             epoch: watch::Sender::default(),
             config: ArcSwap::from_pointee(Config::default()),
+            config_changes: watch::Sender::default(),
             scope,
             config_load_lock: Mutex::default(),
             replicas: watch::Sender::default(),
@@ -222,6 +225,11 @@ impl Metadata {
             std::mem::replace(current_epoch, map.epoch.max(*current_epoch)) < map.epoch
         });
         Ok(map)
+    }
+
+    /// Returns a receiver that is notified whenever the cached config may have changed.
+    pub fn watch_config(&self) -> watch::Receiver<()> {
+        self.shared.config_changes.subscribe()
     }
 
     /// Returns the cached config.
