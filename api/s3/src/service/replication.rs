@@ -12,7 +12,6 @@ use s3s::dto::{
 use s3s::{S3Request, S3Response, S3Result};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::replication::Filter;
 use tenfour_ops::replication::replica::Replica;
 use tenfour_ops::replication::{
@@ -127,17 +126,7 @@ impl Operations {
         request: S3Request<DeleteBucketReplicationInput>,
     ) -> S3Result<S3Response<DeleteBucketReplicationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        // If there is no configuration, commit nothing, so that the request succeeds at every
-        // feature level.
-        if self.get_setting(&access, DOCUMENT_NAME).await?.is_some() {
-            let change = BucketChange::Document {
-                name: DOCUMENT_NAME.to_owned(),
-                text: None,
-            };
-            buckets::change_settings(&*self.backend, &access, change)
-                .await
-                .map_err(to_s3_error)?;
-        }
+        self.remove_setting(&access, DOCUMENT_NAME).await?;
         Ok(S3Response::new(DeleteBucketReplicationOutput::default()))
     }
 }
