@@ -140,6 +140,9 @@ fn run_checks(
              (pass a file with --config)";
         all_findings.push(Finding::unchecked("configuration", text));
     }
+    for error in &host_config.option_errors {
+        all_findings.push(Finding::fatal("configuration", error.as_str()));
+    }
     all_findings.extend(link::check(root, &ports, host_config));
     all_findings.extend(lossless::check(
         root,
@@ -306,11 +309,7 @@ mod tests {
             );
         }
         assert_eq!(
-            find_by_prefix(
-                &findings,
-                "10.0.0.4:9201, the node's listen address, is in use"
-            )
-            .severity,
+            find_by_prefix(&findings, "10.0.0.4:9201, which the node needs, is in use").severity,
             Severity::Unchecked
         );
 

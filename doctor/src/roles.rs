@@ -7,6 +7,7 @@ use tenfour_daemon::config::{
     self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHostError,
     SharedConfig, default_config_path,
 };
+use tenfour_daemon::process::validate::{Validate, reject_port_conflicts};
 use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta, node};
 use tenfour_node::RepairConfig;
 use tenfour_rdma::TRAFFIC_CLASS;
@@ -20,6 +21,8 @@ pub struct HostConfig {
     pub cluster: Option<ClusterSection>,
     /// Whether any of the processes needs an RDMA device in order to start.
     pub needs_rdma: bool,
+    /// The errors that `tenfour config check` would report for these processes.
+    pub option_errors: Vec<String>,
 }
 
 /// A configured process and its requirements.
@@ -101,29 +104,39 @@ impl HostConfig {
     /// does not run.
     pub fn read(config_path: Option<&Path>, host_name: Option<&str>) -> Result<Self> {
         let mut host_config = Self::default();
-        host_config.add_role::<MetaFile>(config_path, host_name)?;
-        host_config.add_role::<NodeFile>(config_path, host_name)?;
-        host_config.add_role::<GatewayFile>(config_path, host_name)?;
+        let tcp_listeners = [
+            host_config.add_role::<MetaFile>(config_path, host_name)?,
+            host_config.add_role::<NodeFile>(config_path, host_name)?,
+            host_config.add_role::<GatewayFile>(config_path, host_name)?,
+        ];
+        if let Err(error) = reject_port_conflicts(&tcp_listeners.concat()) {
+            host_config.option_errors.push(format!("{error:#}"));
+        }
         Ok(host_config)
     }
 
-    fn add_role<T: ProcessFile + Requirements>(
+    /// Adds the process if this host runs it, and returns its TCP listen addresses.
+    fn add_role<T: ProcessFile + Requirements + Validate>(
         &mut self,
         config_path: Option<&Path>,
         host_name: Option<&str>,
-    ) -> Result<()> {
+    ) -> Result<Vec<HostPort>> {
         let path = match config_path {
             Some(config_path) if configures_role::<T>(config_path)? => config_path.to_owned(),
-            Some(_) => return Ok(()),
+            Some(_) => return Ok(Vec::new()),
             None => match default_config_path(T::ROLE) {
                 Ok(default_path) => default_path,
-                Err(_) => return Ok(()),
+                Err(_) => return Ok(Vec::new()),
             },
         };
         let process_config: T = match config::read_process_config(&path, host_name) {
-            Err(error) if error.is::<RoleNotOnHostError>() => return Ok(()),
+            Err(error) if error.is::<RoleNotOnHostError>() => return Ok(Vec::new()),
             process_config => process_config?,
         };
+        if let Err(error) = process_config.validate_options() {
+            self.option_errors
+                .push(format!("invalid {} options: {error:#}", T::ROLE));
+        }
         self.needs_rdma |= process_config.needs_rdma();
         self.roles.push(Role {
             name: T::ROLE,
@@ -131,7 +144,7 @@ impl HostConfig {
         });
         self.cluster
             .get_or_insert_with(|| process_config.cluster().clone());
-        Ok(())
+        Ok(process_config.tcp_listeners())
     }
 
     /// The traffic class of RDMA packets (DSCP and ECN bits).
@@ -368,6 +381,32 @@ gateway = true
             (node.registered_bytes, node.file_descriptor_count),
             ((1024 + 2 * 32 + 256) << 20, 1024 + 2 * 150 + 4096)
         );
+    }
+
+    #[test]
+    fn invalid_options_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let config_path = dir.path().join("cluster.toml");
+        let option_errors = |node_option: &str| {
+            let text = SHARED_CONFIG_TOML.replace("[node]", &format!("[node]\n{node_option}"));
+            std::fs::write(&config_path, text).unwrap();
+            let host_config = HostConfig::read(Some(&config_path), Some("storage-2")).unwrap();
+            host_config.option_errors
+        };
+        assert_eq!(option_errors(""), Vec::<String>::new());
+        let long_socket_option = format!("client_listen = ['/{}']", "x".repeat(107));
+        for (node_option, culprit) in [
+            ("client_listen = ['0.0.0.0:9203']", "client_listen"),
+            ("client_listen = [':9201']", "10.0.0.2:9201"),
+            ("client_memory = '1KiB'", "client_memory"),
+            (long_socket_option.as_str(), "client_listen"),
+        ] {
+            let errors = option_errors(node_option);
+            assert!(
+                errors.len() == 1 && errors[0].contains(culprit),
+                "{errors:?}"
+            );
+        }
     }
 
     #[test]

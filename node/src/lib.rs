@@ -299,12 +299,9 @@ pub enum StartError {
     /// Registering memory failed.
     #[error("failed to allocate fabric memory: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
-    /// The shard service cannot listen.
-    #[error("failed to listen on {endpoint}: {source}")]
-    Listen {
-        endpoint: Endpoint,
-        source: tenfour_rdma::ListenError,
-    },
+    /// A listener for the cluster or for clients cannot be opened.
+    #[error(transparent)]
+    Listen(tenfour_rdma::ListenError),
     /// A bug: opening a disk panicked.
     #[error("internal error: the thread that opens a disk panicked")]
     Panicked,

@@ -14,11 +14,10 @@ use tenfour_daemon::config::{
 use tenfour_daemon::files::{PathContext, write_private_text};
 use tenfour_daemon::local::keys::{create_master_key, generate_access_key, generate_secret_key};
 use tenfour_daemon::log::notice;
-use tenfour_daemon::process::validate::Validate;
+use tenfour_daemon::process::validate::{Validate, reject_port_conflicts};
 use tenfour_daemon::table;
 use tenfour_placement::{NODE_LOSSES_DEFAULT, Tolerance, widest_shape};
 use tenfour_report::sizing;
-use tenfour_types::HostPort;
 
 use toml::Table;
 
@@ -317,26 +316,6 @@ fn parse_options(role: &str, options: Table) -> Result<Box<dyn Validate>> {
         "node" => Box::new(options.try_into::<NodeFile>()?),
         _ => Box::new(options.try_into::<GatewayFile>()?),
     })
-}
-
-/// Fails if two of a host's listeners would take the same port.
-fn reject_port_conflicts(listeners: &[HostPort]) -> Result<()> {
-    let is_wildcard = |address: &HostPort| matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified());
-    let port = |address: &HostPort| match address {
-        HostPort::Ip(socket) => socket.port(),
-        HostPort::Name(name) => name.port(),
-    };
-    for (position, address) in listeners.iter().enumerate() {
-        let conflicts_with_address = |other: &&HostPort| {
-            port(other) == port(address)
-                && port(address) != 0
-                && (*other == address || is_wildcard(other) || is_wildcard(address))
-        };
-        if let Some(other) = listeners.iter().take(position).find(conflicts_with_address) {
-            bail!("{other} and {address} use the same port");
-        }
-    }
-    Ok(())
 }
 
 /// Validates the options that `load` returns for each process. Also checks for duplicate ids and

@@ -188,9 +188,9 @@ fn doctor_fails_on_fatal_findings() {
     .expect("failed to create the mock /proc directory");
     std::fs::write(mountinfo_path, "28 1 254:0 / / rw - ext4 /dev/vda rw\n")
         .expect("failed to write the mock mountinfo file");
-    let disk_section = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'";
+    let disk_section = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '16MiB'";
     let text = format!(
-        "id = 1\nlisten = ['127.0.0.1:9201']\n{disk_section}\n{CLUSTER_SECTION}key_file = 'none'\n"
+        "id = 1\nlisten = ['127.0.0.1:9201']\nsegment = '8MiB'\n{disk_section}\n{CLUSTER_SECTION}key_file = 'none'\n"
     );
     std::fs::write(&config_path, text).expect("failed to write the configuration file");
     let run_doctor = |extra_args: &[&str]| {

@@ -392,9 +392,8 @@ pub(super) fn direct_read_settings(file: &GatewayFile) -> Result<DirectReadSetti
     let window_bytes = match file.direct_read_window {
         None => defaults.window_bytes,
         Some(window) if window.0 == 0 || DIRECT_READ_WINDOWS.contains(&window.0) => window.0 as u32,
-        Some(window) => bail!(
-            "invalid direct_read_window = {window}: must be between 1MiB and 1GiB, or 0 to disable \
-             direct reads"
+        Some(_) => bail!(
+            "invalid direct_read_window: must be between 1MiB and 1GiB, or 0 to disable direct reads"
         ),
     };
     Ok(DirectReadSettings {

@@ -27,7 +27,7 @@ use tenfour_node::{
     ScrubConfig, StartError, wait_for_any_disk,
 };
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_rdma::{Fabric, ListenEndpoint};
+use tenfour_rdma::{Fabric, ListenEndpoint, Provider};
 use tenfour_report::units::now_ms;
 use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{DiskId, Level, LogLimiter, NodeId, Scaled};
@@ -372,7 +372,7 @@ fn node_config(
         staging_bytes: file.staging.as_usize(),
         client_listen: client_listen_endpoints(file)?,
         client_bytes: file.client_memory_bytes(),
-        client_dc_bytes: file.client_token_memory.as_usize(),
+        client_dc_bytes: client_dc_bytes(file)?,
         segment_bytes: u32::try_from(file.segment.0)
             .context("the `segment` option must be less than 4GiB")?,
         repair: RepairConfig {
@@ -416,6 +416,17 @@ pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpo
         "client_listen",
         "clients",
     )
+}
+
+/// Returns `client_token_memory`. Fails if it is set and this host has no RDMA device.
+pub(super) fn client_dc_bytes(file: &NodeFile) -> Result<usize> {
+    let bytes = file.client_token_memory.as_usize();
+    if bytes > 0
+        && let Err(reason) = Provider::Verbs.check_available()
+    {
+        bail!("the `client_token_memory` option requires an RDMA device: {reason}");
+    }
+    Ok(bytes)
 }
 
 /// Expands the `addresses` of an option. They are advertised to `peers`, so wildcard addresses are

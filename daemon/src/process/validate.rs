@@ -10,7 +10,7 @@ use crate::config::{
     SignInSection,
 };
 use crate::hosts::listen_address;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,6 +24,9 @@ use tenfour_rdma::{Endpoint, Fabric};
 use tenfour_report::units::ByteSize;
 use tenfour_types::HostPort;
 use tenfour_types::record::RECORD_BYTES_MAX;
+
+/// The size of `sockaddr_un.sun_path`, without the terminating NUL.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// A process's configuration that can be checked before the process starts.
 pub trait Validate {
@@ -70,6 +73,39 @@ fn parse_fabric_addresses(option_name: &str, addresses: &[String]) -> Result<Vec
         );
     }
     Ok(host_ports)
+}
+
+/// Fails if two of a host's listeners would take the same port.
+pub fn reject_port_conflicts(listeners: &[HostPort]) -> Result<()> {
+    let is_wildcard = |address: &HostPort| matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified());
+    let port = |address: &HostPort| match address {
+        HostPort::Ip(socket) => socket.port(),
+        HostPort::Name(name) => name.port(),
+    };
+    for (position, address) in listeners.iter().enumerate() {
+        let conflicts_with_address = |other: &&HostPort| {
+            port(other) == port(address)
+                && port(address) != 0
+                && (*other == address || is_wildcard(other) || is_wildcard(address))
+        };
+        if let Some(other) = listeners.iter().take(position).find(conflicts_with_address) {
+            bail!("{other} and {address} use the same port");
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the path of a socket among `addresses` is too long to be bound.
+fn require_short_socket_paths(option_name: &str, addresses: &[String]) -> Result<()> {
+    for address in addresses {
+        let path = address.strip_prefix("shm:").unwrap_or(address);
+        ensure!(
+            !path.starts_with('/') || path.len() <= SOCKET_PATH_BYTES_MAX,
+            "{option_name}: the path {path} is too long: a socket's path may have at most \
+             {SOCKET_PATH_BYTES_MAX} bytes"
+        );
+    }
+    Ok(())
 }
 
 /// Fails if an IP address does not belong to this machine. Ports are not checked, because the
@@ -135,6 +171,10 @@ impl Validate for NodeFile {
                 "client_listen: {address} is a wildcard address; specify the address that clients should connect to"
             );
         }
+        if ["auto", "shm"].contains(&self.fabric.as_str()) {
+            require_short_socket_paths("listen", &self.listen)?;
+        }
+        require_short_socket_paths("client_listen", &self.client_listen)?;
         if let Some(size) = self.client_memory {
             require_at_least("client_memory", size, CLIENT_BYTES_MIN)?;
         }
@@ -179,6 +219,7 @@ impl Validate for NodeFile {
         self.cluster.cluster_key()?;
         node::listen_endpoints(self)?;
         node::client_listen_endpoints(self)?;
+        node::client_dc_bytes(self)?;
         self.disks.iter().try_for_each(disks::check_new_disk)?;
         require_local_addresses(&self.tcp_listeners())
     }
@@ -207,6 +248,7 @@ impl Validate for GatewayFile {
         }
         require_at_least("pool", self.pool, POOL_BYTES_MIN)?;
         parse_fabric_addresses("rdma_listen", &self.rdma_listen)?;
+        require_short_socket_paths("rdma_listen", &self.rdma_listen)?;
         if !self.rdma_listen.is_empty() {
             require_at_least("rdma_memory", self.rdma_memory, CLIENT_MEMORY_BYTES_MIN)?;
         }

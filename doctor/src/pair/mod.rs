@@ -58,7 +58,7 @@ mod tests {
         HostConfig {
             roles: vec![role],
             cluster: toml::from_str(&cluster_toml).ok(),
-            needs_rdma: false,
+            ..HostConfig::default()
         }
     }
 

@@ -98,7 +98,7 @@ impl Clients {
             listeners = domain
                 .listen_all(&config.client_listen)
                 .await
-                .map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
+                .map_err(|(_, error)| StartError::Listen(error))?;
             listener_domain = Some(domain);
         }
         let endpoints: Vec<Endpoint> = listeners.iter().map(Listener::local_endpoint).collect();

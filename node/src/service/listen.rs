@@ -120,8 +120,7 @@ impl Listeners {
             listener_set.tasks.push(tokio::spawn(accept_future));
         }
         let listen_result = staging.domain.listen_all(&config.fabric).await;
-        let listeners =
-            listen_result.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
+        let listeners = listen_result.map_err(|(_, error)| StartError::Listen(error))?;
         for listener in listeners {
             listener_set.endpoints.push(listener.local_endpoint());
             let accept_future = accept_loop(
