@@ -324,7 +324,10 @@ fn check_memory(root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
     Some(match configured_bytes {
         _ if configured_bytes >= total_bytes => Finding::fatal(
             TOPIC,
-            format!("{text}: reduce the `pool`, `cache` or `staging` option"),
+            format!(
+                "{text}: reduce a gateway's `pool`, `cache` or `rdma_memory`, or a node's `staging`, \
+                 `repair_memory`, `client_memory` or `client_token_memory`"
+            ),
         ),
         _ if configured_bytes > total_bytes / 4 * 3 => Finding::warning(
             TOPIC,

@@ -90,8 +90,9 @@ fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
         true => Finding::fatal(
             TOPIC,
             format!(
-                "{text}, but its configuration requires one: set `fabric` to \"auto\", and remove the \
-                 `verbs:` and `auto:` prefixes from the listen addresses"
+                "{text}, but its configuration requires one: remove whichever it has of \
+                 `fabric = \"verbs\"`, `client_token_memory`, and listen addresses that start with \
+                 `verbs:` or `auto:`"
             ),
         ),
         false => Finding::unchecked(

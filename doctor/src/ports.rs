@@ -78,8 +78,8 @@ fn check_endpoint(
     match find_socket_owner(root, processes, &conflicting_listener.inode) {
         None => {
             let text = format!(
-                "{address}, the {role_name}'s listen address, is in use; run as root to see which \
-                 process holds it"
+                "{address}, which the {role_name} needs, is in use; run as root to see which process \
+                 holds it"
             );
             Finding::unchecked(TOPIC, text).with_fix(format!("ss -ltnp 'sport = :{port}'"))
         }
@@ -96,14 +96,16 @@ fn check_endpoint(
                 None => process.name.clone(),
             };
             let text = format!(
-                "{address}, the {role_name}'s listen address, is in use by {owner} (process {})",
+                "{address}, which the {role_name} needs, is in use by {owner} (process {}): configure \
+                 another port, or stop that process",
                 process.pid
             );
+            // Commands that stop the process are commented out, since it may well be in use.
             Finding::fatal(TOPIC, text).with_fix(match process.service(root) {
                 // docker-proxy serves one container; stopping its service would stop all of them.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
-                Some(service) => format!("systemctl disable --now {service}"),
-                None => format!("kill {}", process.pid),
+                Some(service) => format!("# systemctl disable --now {service}"),
+                None => format!("# kill {}", process.pid),
             })
         }
     }
@@ -242,12 +244,12 @@ mod tests {
         );
         assert_eq!(
             (nginx_finding.severity, &*nginx_finding.commands[0]),
-            (Severity::Fatal, "systemctl disable --now nginx.service")
+            (Severity::Fatal, "# systemctl disable --now nginx.service")
         );
         let node_finding = run_check("meta", "10.0.0.4:9201");
         assert!(
             node_finding.text.contains("in use by `tenfour node`")
-                && node_finding.commands == ["kill 42"],
+                && node_finding.commands == ["# kill 42"],
             "{node_finding:?}"
         );
         assert!(
