@@ -12,6 +12,7 @@ use super::version::ObjectVersion;
 use crate::gateway::Gateway;
 use crate::memory::Flow;
 use crate::nodes::{DeliveryResponse, Inbox, Link, NodeError};
+use bytes::Bytes;
 use futures::future::join_all;
 use std::ops::Range;
 use std::sync::Arc;
@@ -292,9 +293,7 @@ impl DirectStripe for PlannedStripe {
 
     fn read(&self, range: Range<u64>) -> Box<dyn BodyStream> {
         let (start, end) = (self.start + range.start, self.start + range.end);
-        let fallback_bytes = &self.gateway.counters().direct_fallback_bytes;
-        fallback_bytes.fetch_add(end - start, Ordering::Relaxed);
-        Box::new(ObjectReader {
+        Box::new(FallbackReader(ObjectReader {
             gateway: self.gateway.clone(),
             object: self.object.clone(),
             segments: [self.segment.clone()].into(),
@@ -311,7 +310,22 @@ impl DirectStripe for PlannedStripe {
             parked_buffer: None,
             version_pin: self.version_pin.share(),
             direct_read: None,
-        })
+        }))
+    }
+}
+
+/// Reads chunks that no node delivered, and counts their bytes.
+struct FallbackReader(ObjectReader);
+
+#[async_trait::async_trait]
+impl BodyStream for FallbackReader {
+    async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
+        let result = BodyStream::next(&mut self.0).await;
+        if let Some(Ok(data)) = &result {
+            let fallback_bytes = &self.0.gateway.counters().direct_fallback_bytes;
+            fallback_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        }
+        result
     }
 }
 
