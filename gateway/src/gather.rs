@@ -125,7 +125,7 @@ impl Gather {
     ) -> Result<Option<Self>, GatherError> {
         let invalid_row_error = || {
             GatherError::Unavailable(format!(
-                "the metadata of stripe {:?} has an invalid data length",
+                "the metadata of stripe {} has an invalid data length",
                 row.id
             ))
         };

@@ -156,7 +156,7 @@ fn build_report(
             };
             if report.shard_problems.len() < REPORTED_PROBLEMS_MAX {
                 report.shard_problems.push(format!(
-                    "shard {} of stripe {:?} on {disk_id} {problem}",
+                    "shard {} of stripe {} on {disk_id} {problem}",
                     index.get(),
                     row.id
                 ));

@@ -221,7 +221,7 @@ impl Gather {
             .filter(|shard| !shard.is_failed && !shard.is_omitted)
             .count();
         GatherError::Unavailable(format!(
-            "cannot read stripe {stripe_id:?}: only {available_count} of its shards are available"
+            "cannot read stripe {stripe_id}: only {available_count} of its shards are available"
         ))
     }
 

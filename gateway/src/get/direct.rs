@@ -122,7 +122,7 @@ impl ObjectReader {
             .filter(|geometry| !stored_range.is_empty() && stored_range.end <= geometry.data_bytes)
             .ok_or_else(|| {
                 ReadError::Unavailable(format!(
-                    "the metadata of stripe {:?} has an invalid data length",
+                    "the metadata of stripe {} has an invalid data length",
                     row.id
                 ))
             })?;

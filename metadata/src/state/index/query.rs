@@ -524,7 +524,7 @@ impl SegmentCollector<'_> {
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &stripe_id.to_bytes())?;
         let row = row.ok_or_else(|| {
-            TableError::Corrupt(format!("the row of stripe {stripe_id:?} is missing"))
+            TableError::Corrupt(format!("the row of stripe {stripe_id} is missing"))
         })?;
         Ok(Arc::clone(self.last_row.insert(Arc::new(row))))
     }
