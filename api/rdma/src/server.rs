@@ -12,14 +12,15 @@ use futures::future::BoxFuture;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 use tenfour_ops::Backend;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_rdma::{
     Connection, Endpoint, IncomingConnection, ListenError, Listener, OpenError, Provider,
     UnauthenticatedPeer, UnauthenticatedPeers,
 };
-use tenfour_types::WireEncryption;
 use tenfour_types::native::Greeting;
+use tenfour_types::{LogLimiter, WireEncryption};
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -177,7 +178,7 @@ impl RdmaServer {
         }
         let unauthenticated_peers =
             UnauthenticatedPeers::new(config.max_unauthenticated_connections);
-        let mut sessions = JoinSet::new();
+        let (mut sessions, mut log_limiter) = (JoinSet::new(), LogLimiter::default());
         loop {
             let incoming = tokio::select! {
                 () = &mut shutdown => break,
@@ -186,10 +187,16 @@ impl RdmaServer {
             };
             let Some(incoming) = incoming else { break };
             let permit = connection_permits.clone().try_acquire_owned().ok();
+            let rejection_reason = match permit {
+                None => "too many connections",
+                Some(_) => "no memory is left for another shm client; raise `rdma_memory`",
+            };
             let Some((permit, client_memory)) =
                 permit.zip(memory.allocate_for_client(incoming.provider()))
             else {
-                tracing::debug!("rejected an RDMA client: too many connections, or out of memory");
+                if let Some(repeats) = log_limiter.admit(rejection_reason, Instant::now()) {
+                    tracing::warn!(repeats, "rejected an RDMA client: {rejection_reason}");
+                }
                 sessions.spawn(incoming.reject());
                 continue;
             };

@@ -118,10 +118,14 @@ impl AsRef<ConnectError> for NotConnected {
 
 impl fmt::Display for NotConnected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.endpoint {
-            Some(endpoint) => write!(f, "{endpoint}: {}", self.error),
-            None => write!(f, "{}", self.error),
+        if let Some(endpoint) = &self.endpoint {
+            write!(f, "{endpoint}: ")?;
         }
+        write!(f, "{}", self.error)?;
+        if matches!(*self.error, ConnectError::Rejected) {
+            f.write_str(" (the gateway may have too many clients, or too little `rdma_memory`)")?;
+        }
+        Ok(())
     }
 }
 
