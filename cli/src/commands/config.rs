@@ -285,23 +285,27 @@ struct Process {
     host: String,
     role: &'static str,
     listen: Vec<String>,
+    /// A node's addresses for direct reads.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    client_listen: Vec<String>,
     disks: Option<usize>,
 }
 
 impl Process {
     fn new(host: &str, role: &'static str, options: &Table) -> Self {
-        let listen = match options.get("listen") {
-            Some(toml::Value::Array(endpoints)) => endpoints.iter().collect(),
-            address => Vec::from_iter(address),
+        let addresses = |option_name: &str| -> Vec<String> {
+            let values = match options.get(option_name) {
+                Some(toml::Value::Array(endpoints)) => endpoints.iter().collect(),
+                address => Vec::from_iter(address),
+            };
+            let texts = values.into_iter().filter_map(toml::Value::as_str);
+            texts.map(str::to_owned).collect()
         };
         Self {
             host: host.to_owned(),
             role,
-            listen: listen
-                .into_iter()
-                .filter_map(toml::Value::as_str)
-                .map(str::to_owned)
-                .collect(),
+            listen: addresses("listen"),
+            client_listen: addresses("client_listen"),
             disks: options
                 .get("target")
                 .and_then(toml::Value::as_array)
@@ -445,10 +449,14 @@ fn print_processes(processes: &[Process]) {
             .disks
             .map(|count| count.to_string())
             .unwrap_or_default();
+        let mut addresses = process.listen.join("  ");
+        if !process.client_listen.is_empty() {
+            addresses += &format!("  direct reads: {}", process.client_listen.join("  "));
+        }
         vec![
             process.host.clone(),
             process.role.to_owned(),
-            process.listen.join("  "),
+            addresses,
             disks,
         ]
     };
