@@ -5,6 +5,7 @@
 //! process has a network namespace, whose byte counters show what passes through a gateway.
 
 use crate::cluster::{Cluster, ClusterOptions, KEYS};
+use crate::load::direct::{content, put_objects};
 use crate::run::{remove_data, resolve_binary};
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
@@ -12,10 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
-use tenfour_client::Pattern;
-use tenfour_client::native::{
-    Buffer, Client, ClientConfig, GetOptions, PutOptions, WireEncryption,
-};
+use tenfour_client::native::{Buffer, Client, ClientConfig, GetOptions, WireEncryption};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
@@ -152,14 +150,7 @@ async fn measure(
     disable_direct_reads(cluster, "gateway-2").await?;
     let client = connect(&endpoints[0]).await?;
     client.create_bucket(BUCKET).await?;
-    for number in 0..OBJECT_COUNT {
-        let mut body = client.buffer(OBJECT_BYTES).await?;
-        content(number).copy_to(&mut body);
-        let (key, options) = (number.to_string(), PutOptions::default());
-        client
-            .put_object(BUCKET, &key, &body.freeze(), &options)
-            .await?;
-    }
+    put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
     drop(client);
     let mut totals = [Totals::default(); 3];
     for _ in 0..arguments.rounds {
@@ -317,10 +308,6 @@ fn link_bytes(pid: u32) -> Result<f64> {
         .sum::<Result<f64, _>>()?)
 }
 
-fn content(object_number: u64) -> Pattern {
-    Pattern::new(object_number + 1, OBJECT_BYTES as u64)
-}
-
 async fn connect(endpoint: &str) -> Result<Client> {
     let mut config = ClientConfig::new(KEYS.0, KEYS.1);
     config.endpoints = vec![endpoint.parse()?];
@@ -343,7 +330,7 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
     let warm_ups = (0..GETS_IN_FLIGHT).map(|stream| async move {
         let mut buffer = read(stream, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(
-            content(stream).matches(0, &buffer),
+            content(stream, OBJECT_BYTES).matches(0, &buffer),
             "a read returned wrong data"
         );
         for read_count in 1..WARM_UP_READS {

@@ -67,14 +67,7 @@ impl DirectReader {
         if let Err(error) = client.create_bucket(BUCKET).await {
             ensure!(error.code() == Some("BucketAlreadyOwnedByYou"), error);
         }
-        for number in 0..OBJECT_COUNT {
-            let mut body = client.buffer(OBJECT_BYTES).await?;
-            content(number).copy_to(&mut body);
-            let (key, options) = (number.to_string(), PutOptions::default());
-            client
-                .put_object(BUCKET, &key, &body.freeze(), &options)
-                .await?;
-        }
+        put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
         for attempt in 0_u64.. {
             let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
             // Alternate between the objects, because the gateway caches one that it sends twice.
@@ -157,7 +150,7 @@ impl DirectReader {
         self.report.direct_reads += usize::from(is_direct);
         let (data, rest) = buffer.split_at(end - start);
         if result.is_ok_and(|got| {
-            got.bytes != data.len() || !content(number).matches(start as u64, data)
+            got.bytes != data.len() || !content(number, OBJECT_BYTES).matches(start as u64, data)
         }) {
             self.add_violation(
                 "I3",
@@ -195,8 +188,27 @@ impl DirectReader {
     }
 }
 
-fn content(object_number: u64) -> Pattern {
-    Pattern::new(object_number + 1, OBJECT_BYTES as u64)
+/// Stores objects whose keys are the numbers `0..count`.
+pub(crate) async fn put_objects(
+    client: &Client,
+    bucket: &str,
+    count: u64,
+    object_bytes: usize,
+) -> Result<()> {
+    for number in 0..count {
+        let mut body = client.buffer(object_bytes).await?;
+        content(number, object_bytes).copy_to(&mut body);
+        let (key, options) = (number.to_string(), PutOptions::default());
+        client
+            .put_object(bucket, &key, &body.freeze(), &options)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Returns the content of an object that [`put_objects`] stored.
+pub(crate) fn content(object_number: u64, object_bytes: usize) -> Pattern {
+    Pattern::new(object_number + 1, object_bytes as u64)
 }
 
 fn is_marked(bytes: &[u8]) -> bool {
