@@ -43,6 +43,11 @@ func (handle *Handle) read(ctx context.Context, into []byte, offset int64) error
 	isGone, err := readVersion(handle.source.versionID)
 	if isGone && handle.source.versionID != handle.Object.VersionID {
 		isGone, err = readVersion(handle.Object.VersionID)
+		var failure *Error
+		if errors.As(err, &failure) && failure.Code == "AccessDenied" {
+			text := "StaleHandle: the opened version of " + strconv.Quote(handle.Key) + " is no longer current, and reading it by its id needs s3:GetObjectVersion"
+			return &Error{Kind: PreconditionFailed, Code: "StaleHandle", Text: text}
+		}
 	}
 	if isGone {
 		text := "StaleHandle: the opened version of " + strconv.Quote(handle.Key) + " was overwritten or deleted: open the object again"

@@ -430,9 +430,15 @@ async fn other_transports_read_the_same_version_by_requests() {
     let content = fixture.store("key", 3, 5000).await;
     let client = fixture.server.client(Provider::Tcp, ROOT).await;
     let handle = open(&client, "key", false).await;
+    fixture.allow_alice("*", "").await;
+    let alice = fixture.server.client(Provider::Tcp, ALICE).await;
+    let alices_handle = open(&alice, "key", false).await;
     fixture.store("key", 4, 5000).await;
     client.disconnect().await;
     assert_reads(&handle, &content).await;
+    // Alice may read only current versions.
+    alice.disconnect().await;
+    assert_eq!(read_error_code(&alices_handle).await, "StaleHandle");
 
     let mut config = fixture.server.config(Provider::Shm, ROOT);
     config.customer_key = Some(CustomerKey([7; 32]));

@@ -180,6 +180,10 @@ impl Client {
     }
 }
 
+fn is_access_denied(error: &Error) -> bool {
+    error.code() == Some("AccessDenied")
+}
+
 fn reject_version(options: &OpenOptions) -> Result<(), Error> {
     match options.version {
         Some(_) => Err(Error::Config(
@@ -226,8 +230,16 @@ impl ObjectHandle {
             && let Some(version) = inner.object.version_id()
         {
             result = open(Some(version)).await;
+            if result.as_ref().is_err_and(is_access_denied) {
+                let message = format!(
+                    "The opened version of {} is no longer current, and opening it again by its id \
+                     was denied: that needs s3:GetObjectVersion.",
+                    self.key()
+                );
+                return Err(permanent_error("StaleHandle", message));
+            }
         }
-        let (binding, _) = result.map_err(|error| self.translate_missing_version(error))?;
+        let (binding, _) = result.map_err(|error| self.explain_reopen_error(error))?;
         let stored_binding = inner.binding.write();
         if let Some(current_binding) = &mut *stored_binding.unwrap_or_else(PoisonError::into_inner)
         {
@@ -239,7 +251,15 @@ impl ObjectHandle {
         Ok(())
     }
 
-    fn translate_missing_version(&self, error: Error) -> Error {
+    fn explain_reopen_error(&self, error: Error) -> Error {
+        if is_access_denied(&error) {
+            let message = format!(
+                "Access denied when the handle of {} was opened again. Either the user has lost \
+                 permission to read the object, or it was deleted and the user lacks s3:ListBucket.",
+                self.key()
+            );
+            return permanent_error("AccessDenied", message);
+        }
         if !is_version_gone(&error) {
             return error;
         }
