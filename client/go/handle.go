@@ -86,12 +86,12 @@ func (handle *Handle) Load(ctx context.Context) error {
 	return handle.use(0, 0, func(int64) error { return handle.load(ctx) })
 }
 
-// Mode returns how reads are served now: "mapped", "rdma-read", "request", or "unpinned" (by conditional GETs). It is empty after Close.
+// Mode returns how reads are served now: "mapped", "rdma-read", "request", "unpinned" (by conditional GETs) or "closed".
 func (handle *Handle) Mode() string {
 	handle.mutex.RLock()
 	defer handle.mutex.RUnlock()
 	if handle.isClosed {
-		return ""
+		return "closed"
 	}
 	return handle.mode()
 }

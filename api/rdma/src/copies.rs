@@ -117,12 +117,17 @@ impl Copies {
             sleep(RELEASE_POLL_INTERVAL).await;
         }
         increment(&self.counters.declined_loads);
-        Err(one_sided_unavailable_error(format_args!(
-            "it needs {needed_bytes} bytes, and the gateway has {} of {} bytes in use \
-             (one_sided_memory), for at most {COPIES_MAX} objects",
-            self.counters.open_loaded_bytes.load(Relaxed),
-            self.capacity_bytes
-        )))
+        let used_bytes = self.counters.open_loaded_bytes.load(Relaxed);
+        let reason = if can_fit && used_bytes + needed_bytes <= self.capacity_bytes {
+            format!("the gateway has loaded its maximum of {COPIES_MAX} objects")
+        } else {
+            format!(
+                "it needs {needed_bytes} bytes, and the gateway has {used_bytes} of {} bytes in use \
+                 (one_sided_memory)",
+                self.capacity_bytes
+            )
+        };
+        Err(one_sided_unavailable_error(reason))
     }
 
     fn try_reserve(

@@ -292,7 +292,7 @@ TENFOUR_RESULT tenfour_error *tenfour_handle_view(tenfour_handle *handle, uint64
 void tenfour_view_free(tenfour_view *view);
 /* Loads the object for one-sided reads, or fails with the code "OneSidedUnavailable" and the reason. Reads then still work, by requests. */
 TENFOUR_RESULT tenfour_error *tenfour_handle_load(tenfour_handle *handle, tenfour_call *call);
-/* How reads are served now: "mapped", "rdma-read", "request", or "unpinned" (by conditional GETs). Not to be freed. */
+/* How reads are served now: "mapped", "rdma-read", "request", "unpinned" (by conditional GETs) or "closed". Not to be freed. */
 const char *tenfour_handle_mode(const tenfour_handle *handle);
 /* Valid until the handle is freed. A key may contain zero bytes; `length` may be NULL. */
 const char *tenfour_handle_key(const tenfour_handle *handle, size_t *length);

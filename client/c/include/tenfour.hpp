@@ -297,7 +297,7 @@ class Handle {
     }
     const Object &object() const { return object_; }
     std::uint64_t size() const { return object_.size; }
-    /* mapped, rdma-read, request or unpinned. */
+    /* mapped, rdma-read, request, unpinned or closed. */
     std::string_view mode() const { return tenfour_handle_mode(handle_.get()); }
 
     /* Like pread: returns less than the size of `into` only at the end of the object. */

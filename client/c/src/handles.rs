@@ -311,6 +311,7 @@ extern "C" fn tenfour_handle_mode(handle: Handle<OpenObject>) -> *const c_char {
             Some(ReadMode::RdmaRead) => c"rdma-read".as_ptr(),
             Some(ReadMode::Request) => c"request".as_ptr(),
             Some(ReadMode::Unpinned) => c"unpinned".as_ptr(),
+            Some(ReadMode::Closed) => c"closed".as_ptr(),
             None => std::ptr::null(),
         }
     })

@@ -118,7 +118,7 @@ def handles_read_any_range(world):
                 raises(TypeError, pickle.dumps, handle)
                 if name != "shm":
                     assert raises(tenfour.InvalidRequest, handle.load).code == "OneSidedUnavailable"
-            assert raises(tenfour.InvalidRequest, handle.read, 0, 1).code == "NoSuchHandle"
+            assert raises(tenfour.InvalidRequest, handle.read, 0, 1).code == "NoSuchHandle" and handle.mode == "closed"
 
 
 @check

@@ -79,16 +79,19 @@ pub enum ReadMode {
     /// By conditional GETs. Nothing keeps the version readable: in a bucket without versioning,
     /// reads fail with `StaleHandle` after an overwrite or a delete.
     Unpinned,
+    /// The handle is closed, so reads fail.
+    Closed,
 }
 
 impl ReadMode {
-    /// Returns `mapped`, `rdma-read`, `request` or `unpinned`.
+    /// Returns `mapped`, `rdma-read`, `request`, `unpinned` or `closed`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Mapped => "mapped",
             Self::RdmaRead => "rdma-read",
             Self::Request => "request",
             Self::Unpinned => "unpinned",
+            Self::Closed => "closed",
         }
     }
 }
@@ -137,7 +140,8 @@ impl ObjectHandle {
             (Some(copy), _) if copy.is_mapped() => ReadMode::Mapped,
             (Some(_), _) => ReadMode::RdmaRead,
             (None, Ok(Binding::Pinned(_))) => ReadMode::Request,
-            (None, _) => ReadMode::Unpinned,
+            (None, Ok(Binding::Unpinned { .. })) => ReadMode::Unpinned,
+            (None, Err(_)) => ReadMode::Closed,
         }
     }
 

@@ -204,6 +204,7 @@ async fn handles_keep_their_version_until_they_are_closed() {
     let (handles, content) = objects.pop().unwrap();
     let view = handles[0].try_view(7..MIB as u64).unwrap();
     handles[0].close().await;
+    assert_eq!(handles[0].mode(), ReadMode::Closed);
     assert_eq!(read_error_code(&handles[0]).await, "NoSuchHandle");
     drop((handles, objects));
     eventually("handles and copies are released", || {

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ObjectHandle", "ReadMode"]
 
-ReadMode: TypeAlias = Literal["mapped", "rdma-read", "request", "unpinned"]
+ReadMode: TypeAlias = Literal["mapped", "rdma-read", "request", "unpinned", "closed"]
 
 
 class ObjectHandle:
@@ -37,7 +37,7 @@ class ObjectHandle:
 
     @property
     def mode(self) -> ReadMode:
-        """How reads are served now: from shared memory (``mapped``), by ``rdma-read``, by ``request``, or by conditional GETs (``unpinned``)."""
+        """How reads are served now: from shared memory (``mapped``), by ``rdma-read``, by ``request``, by conditional GETs (``unpinned``), or ``closed``."""
         return self._native.mode()
 
     def load(self) -> None:
