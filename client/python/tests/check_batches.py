@@ -278,6 +278,13 @@ def safetensors_match_the_reference(world):
         assert np.array_equal(array, numbers)
         raises(ValueError, model.read_into, "float32", array)
         raises(BufferError, model.read_into, "float64", np.asfortranarray(array))
+        raises(TypeError, model.read_into, "float64", array.astype(np.int64))
+        raises(TypeError, model.read_into, "float64", array.astype(">f8"))
+        raises(ValueError, model.read_into, "float64", array.reshape(200, 300))
+        raw = np.zeros(array.nbytes, np.uint8)
+        model.read_into("float64", raw)
+        assert raw.tobytes() == numbers.tobytes()
+        raises(TypeError, lambda: model.get_tensor("int16", rows=1))
         raises(KeyError, model.get_tensor, "missing")
 
 

@@ -111,11 +111,18 @@ class SafetensorsFile:
         return tensor.to(device)
 
     def read_into(self, name: str, buffer: Any) -> None:
-        """Reads a tensor's bytes into an existing buffer, array or GPU array of exactly its size."""
+        """Reads a tensor into an existing array or GPU array of its dtype and shape, or its bytes into a buffer or flat ``uint8`` array of its size."""
         info = self.info(name)
         buffer_bytes = buffer.nbytes if hasattr(buffer, "nbytes") else memoryview(buffer).nbytes
         if buffer_bytes != info.size:
             raise ValueError(f"tensor {name!r} has {info.size} bytes, but the buffer has {buffer_bytes}")
+        if hasattr(buffer, "dtype"):
+            dtype_name, shape = str(buffer.dtype).removeprefix("torch."), tuple(buffer.shape)
+            if (dtype_name, shape) != ("uint8", (info.size,)):
+                if dtype_name != DTYPES[info.dtype][1]:
+                    raise TypeError(f"tensor {name!r} has the dtype {info.dtype}, but the array has {dtype_name}")
+                if shape != info.shape:
+                    raise ValueError(f"tensor {name!r} has the shape {info.shape}, but the array has {shape}")
         if len(info.shape) > 1 and hasattr(buffer, "flags") and not buffer.flags.c_contiguous:
             raise BufferError(f"tensor {name!r} is stored in C order, but the array is not C-contiguous")
         self.handle.read_into(info.offset, buffer)
@@ -161,6 +168,8 @@ def _numpy_dtype(name: str) -> Any:
 
 
 def _select_rows(info: TensorInfo, rows: slice) -> TensorInfo:
+    if not isinstance(rows, slice):
+        raise TypeError(f"rows must be a slice, not {type(rows).__name__}")
     if not info.shape or rows.step not in (None, 1):
         raise ValueError(f"cannot select {rows} of a tensor of shape {info.shape}: rows must be a contiguous range of the first dimension")
     selected = range(info.shape[0])[rows]
