@@ -190,6 +190,7 @@ def batches_and_handles_are_awaited(world):
                 await handle.load()
                 buffer = bytearray(9)
                 assert (await handle.read(1, 2), await handle.view(3), await handle.read_into(2, buffer)) == (b"ec", b"ond", 4)
+                assert (handle.size, handle.key, handle.mode) == (6, handle.handle.key, handle.handle.mode)
             handles = await client.open_prefix(BUCKET, "async/") + await client.open_many(BUCKET, ["async/a"])
             assert [await handle.read() for handle in handles] == [b"first", b"second", b"first"]
 

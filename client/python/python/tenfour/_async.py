@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from ._client import PAGE_KEYS, Client, Item, Listing, Objects, PutManyOptions, Stored, Version
-from ._handle import ObjectHandle
+from ._handle import ObjectHandle, ReadMode
 from ._native import Cancellation
 from .errors import Error, OutcomeUnknown
 
@@ -163,11 +163,16 @@ class AsyncClient:
 
 
 class AsyncObjectHandle:
-    """Awaits the calls of a :class:`tenfour.ObjectHandle`. Its key, size and mode are those of ``handle``."""
+    """Awaits the calls of a :class:`tenfour.ObjectHandle`. ``handle`` is the synchronous one."""
 
     def __init__(self, client: AsyncClient, handle: ObjectHandle) -> None:
         self._client = client
         self.handle = handle
+        self.bucket, self.key, self.info, self.size = handle.bucket, handle.key, handle.info, handle.size
+
+    @property
+    def mode(self) -> ReadMode:
+        return self.handle.mode
 
     async def load(self) -> None:
         await self._client._run(self.handle.load, False, 0.0)
