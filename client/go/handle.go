@@ -2,7 +2,6 @@ package tenfour
 
 import (
 	"context"
-	"errors"
 	"io"
 	"sync"
 )
@@ -145,30 +144,10 @@ func (client *Client) OpenMany(ctx context.Context, bucket string, keys []string
 // OpenPrefix opens all objects whose keys start with prefix, in key order. It skips objects that are deleted meanwhile; any other failure closes
 // all the handles.
 func (client *Client) OpenPrefix(ctx context.Context, bucket, prefix string, options *OpenOptions) ([]*Handle, error) {
-	var keys []string
-	err := client.ListObjects(ctx, bucket, &ListOptions{Prefix: prefix}, func(entry Entry) error {
-		keys = append(keys, entry.Key)
-		return nil
-	})
-	if err != nil {
+	if err := rejectVersion(options); err != nil {
 		return nil, err
 	}
-	results, err := client.OpenMany(ctx, bucket, keys, options)
-	var handles []*Handle
-	for _, result := range results {
-		if result.Err == nil {
-			handles = append(handles, result.Handle)
-		} else if err == nil && !errors.Is(result.Err, NotFound) {
-			err = result.Err
-		}
-	}
-	if err != nil {
-		for _, handle := range handles {
-			handle.Close()
-		}
-		return nil, err
-	}
-	return handles, nil
+	return client.openPrefix(ctx, bucket, prefix, options != nil && options.OneSided)
 }
 
 func rejectVersion(options *OpenOptions) error {

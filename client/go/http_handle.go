@@ -27,6 +27,33 @@ func (client *Client) openMany(ctx context.Context, bucket string, keys []string
 	return results, nil
 }
 
+func (client *Client) openPrefix(ctx context.Context, bucket, prefix string, _ bool) ([]*Handle, error) {
+	var keys []string
+	err := client.ListObjects(ctx, bucket, &ListOptions{Prefix: prefix}, func(entry Entry) error {
+		keys = append(keys, entry.Key)
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	results, err := client.openMany(ctx, bucket, keys, false)
+	var handles []*Handle
+	for _, result := range results {
+		if result.Err == nil {
+			handles = append(handles, result.Handle)
+		} else if err == nil && !errors.Is(result.Err, NotFound) {
+			err = result.Err
+		}
+	}
+	if err != nil {
+		for _, handle := range handles {
+			handle.Close()
+		}
+		return nil, err
+	}
+	return handles, nil
+}
+
 func (handle *Handle) read(ctx context.Context, into []byte, offset int64) error {
 	if len(into) == 0 {
 		return nil

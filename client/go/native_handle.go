@@ -56,6 +56,28 @@ func (client *Client) openMany(ctx context.Context, bucket string, keys []string
 	return results, nil
 }
 
+func (client *Client) openPrefix(ctx context.Context, bucket, prefix string, oneSided bool) ([]*Handle, error) {
+	var args arguments
+	defer args.free()
+	cBucket, cPrefix := args.name(bucket), args.name(prefix)
+	cOptions := C.tenfour_open_options{struct_size: C.sizeof_tenfour_open_options, one_sided: C.bool(oneSided)}
+	var batch *C.tenfour_batch
+	err := client.do(ctx, &args, func(call *C.tenfour_call) *C.tenfour_error {
+		return C.tenfour_open_prefix(client.c, cBucket, cPrefix, &cOptions, &batch, call)
+	})
+	if err != nil {
+		return nil, err
+	}
+	defer C.tenfour_batch_free(batch)
+	var handles []*Handle
+	for _, result := range unsafe.Slice(batch.results, int(batch.count)) {
+		var length C.size_t
+		cKey := C.tenfour_handle_key(result.handle, &length)
+		handles = append(handles, &Handle{Key: C.GoStringN(cKey, C.int(length)), Object: toObject(result.object), client: client, source: result.handle})
+	}
+	return handles, nil
+}
+
 func (handle *Handle) read(ctx context.Context, into []byte, offset int64) error {
 	data := start(into)
 	return handle.client.do(ctx, &arguments{}, func(call *C.tenfour_call) *C.tenfour_error {
