@@ -15,6 +15,8 @@ pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum delay between attempts after an error that an operator must fix.
 const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// A new cluster needs a moment to bootstrap, so only a longer wait is logged.
+const BOOTSTRAP_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// Default directory of `tenfour up`.
 const DEFAULT_DATA_DIR: &str = "tenfour-data";
@@ -200,10 +202,11 @@ pub async fn connect_with_scope_and_retry(
         POLL_INTERVAL,
         LogLimiter::default(),
     );
+    let quiet_until = Instant::now() + BOOTSTRAP_WARNING_DELAY;
     loop {
         let (error, is_transient) = match connect_with_scope(section, scope).await {
             Ok(metadata) if !metadata.config().slots.is_empty() => return Ok(metadata),
-            Ok(_) => (NotBootstrappedError.into(), true),
+            Ok(_) => (anyhow::Error::new(NotBootstrappedError), true),
             Err(error) => {
                 let is_transient = error
                     .downcast_ref()
@@ -216,7 +219,9 @@ pub async fn connect_with_scope_and_retry(
             return Err(error);
         }
         let message = format!("{error:#}");
-        if let Some(suppressed_count) = log_limiter.admit(&message, now.into_std()) {
+        let is_expected = error.is::<NotBootstrappedError>() && now < quiet_until;
+        if !is_expected && let Some(suppressed_count) = log_limiter.admit(&message, now.into_std())
+        {
             tracing::warn!(suppressed = suppressed_count, "{message}");
         }
         backoff = if is_transient {

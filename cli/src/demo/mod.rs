@@ -4,7 +4,7 @@ pub mod compare;
 mod native_reads;
 mod steps;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use std::path::PathBuf;
 use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_report::units::ByteSize;
@@ -32,11 +32,7 @@ pub struct DemoArguments {
 
 /// Runs the demo. Fails if any check fails.
 pub async fn run(arguments: DemoArguments) -> Result<()> {
-    for file in &arguments.files {
-        if !file.is_file() {
-            bail!("{} is not a file", file.display());
-        }
-    }
+    validate_files(&arguments.files)?;
     arguments.fabric.validate_and_apply()?;
     let seed = arguments.seed.unwrap_or_else(rand::random);
     let dir = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
@@ -59,6 +55,23 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     }
 }
 
+fn validate_files(files: &[PathBuf]) -> Result<()> {
+    let mut has_data = files.is_empty();
+    for file in files {
+        let metadata = file
+            .metadata()
+            .with_context(|| format!("failed to read {}", file.display()))?;
+        if !metadata.is_file() {
+            bail!("{} is not a file", file.display());
+        }
+        has_data |= metadata.len() > 0;
+    }
+    if !has_data {
+        bail!("the files are empty, so there would be no shards to lose: pass a file with data");
+    }
+    Ok(())
+}
+
 /// Amount of data to generate.
 struct DataSize {
     large_object_size: ByteSize,
@@ -78,5 +91,25 @@ impl DataSize {
                 small_object_count: 1000,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_must_exist_and_hold_some_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let [empty, full, missing] = ["empty", "full", "missing"].map(|name| dir.path().join(name));
+        std::fs::write(&empty, "").unwrap();
+        std::fs::write(&full, "data").unwrap();
+        assert!(validate_files(&[]).is_ok());
+        assert!(validate_files(&[empty.clone(), full]).is_ok());
+        assert!(validate_files(&[empty]).is_err());
+        assert!(validate_files(&[dir.path().to_owned()]).is_err());
+        let error = validate_files(&[missing]).unwrap_err();
+        let kind = error.downcast_ref().map(std::io::Error::kind);
+        assert_eq!(kind, Some(std::io::ErrorKind::NotFound));
     }
 }

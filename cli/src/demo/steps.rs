@@ -281,8 +281,9 @@ impl<'a> Demo<'a> {
         bar.finish_and_clear();
         let elapsed_seconds = started_at.elapsed().as_secs_f64();
         let detail = format!(
-            "{} objects, {}, {:.0} MB/s",
+            "{} object{}, {}, {:.0} MB/s",
             objects.len(),
+            if objects.len() == 1 { "" } else { "s" },
             ByteSize(total_bytes),
             total_bytes as f64 / 1e6 / elapsed_seconds
         );
