@@ -76,6 +76,12 @@ pub struct RdmaArguments {
     json: Option<PathBuf>,
 }
 
+impl RdmaArguments {
+    fn max_concurrency(&self) -> usize {
+        self.concurrency.iter().copied().fold(1, usize::max)
+    }
+}
+
 /// One row of the results table.
 struct Row {
     transport: String,
@@ -110,7 +116,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         let arguments = open::OpenArguments {
             object_size,
             sizes: &arguments.sizes,
-            concurrency: &arguments.concurrency,
+            in_flight: arguments.max_concurrency(),
             seconds: arguments.seconds,
             rounds: arguments.rounds,
             json: arguments.json.as_deref(),
@@ -182,13 +188,7 @@ async fn connect_transports(
     gateway: &BenchGateway,
 ) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.ensure_bucket_client().await?)];
-    let max_concurrency = arguments
-        .concurrency
-        .iter()
-        .copied()
-        .max()
-        .unwrap_or(1)
-        .max(1);
+    let max_concurrency = arguments.max_concurrency();
     let max_size = arguments.sizes.iter().max().copied().unwrap_or_default();
     let buffer_bytes = max_size
         .as_usize()

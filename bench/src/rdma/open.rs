@@ -31,7 +31,8 @@ pub(super) struct OpenArguments<'a> {
     pub(super) object_size: ByteSize,
     /// Lengths of the ranges.
     pub(super) sizes: &'a [ByteSize],
-    pub(super) concurrency: &'a [usize],
+    /// Number of concurrent reads, for the methods that send requests.
+    pub(super) in_flight: usize,
     pub(super) seconds: u64,
     pub(super) rounds: u32,
     pub(super) json: Option<&'a Path>,
@@ -108,13 +109,7 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
     for _ in 0..2 {
         bucket.get_compare(KEY, &content).await?;
     }
-    let in_flight = arguments
-        .concurrency
-        .iter()
-        .copied()
-        .max()
-        .unwrap_or(1)
-        .max(1);
+    let in_flight = arguments.in_flight;
     let http_workers = Transport::http(bucket.clone()).workers(in_flight);
     let to_reader = |worker| Reader::Http(Box::new(worker));
     let mut methods = vec![
