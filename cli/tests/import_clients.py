@@ -158,7 +158,9 @@ def populate() -> None:
     minio.put_bucket_versioning(Bucket="versioned", VersioningConfiguration={"Status": "Enabled"})
     for bucket, version_count in (("plain", 1), ("versioned", 3)):
         put = partial(minio.put_object, Bucket=bucket)
-        for key in [f"dir{number % 4}/{number}" for number in range(32)] + [f"case/{number}" for number in range(9)] + ["gone/1", "gone/2"]:
+        # For a marker in `dir1/`, MinIO counts these keys against the page size, and omits later ones.
+        siblings = [f"dir1-old/{number}" for number in range(12)]
+        for key in [f"dir{number % 4}/{number}" for number in range(32)] + siblings + [f"case/{number}" for number in range(9)] + ["gone/1", "gone/2"]:
             for _ in range(rng.randint(2, version_count) if version_count > 1 else 1):
                 put(Key=key, Body=rng.randbytes(rng.choice((0, 10, 100_000))))
             if version_count > 1 and key.startswith("dir") and rng.random() < 0.2:
@@ -261,6 +263,8 @@ def first_day() -> None:
         assert s3.get_object_attributes(Bucket=bucket, Key="parts", ObjectAttributes=["ObjectParts"])["ObjectParts"]["TotalPartsCount"] > 1
         for key in (*ODD_KEYS, "rich"):
             check_versions(bucket, key)
+        for marker in (".", "../"):
+            assert s3.list_objects_v2(Bucket=bucket, StartAfter=marker, MaxKeys=1)["Contents"][0]["Key"] == "0-first"
         assert [read(s3, bucket, key) for key in ("absent", "case", "a//b")] == [None] * 3
         assert status_of(partial(s3.put_object, Bucket=bucket, Key="case/0", Body=b"", IfNoneMatch="*")) == 412
         assert status_of(partial(s3.put_object, Bucket=bucket, Key="case/1", Body=b"", IfMatch="0" * 32)) == 412

@@ -110,6 +110,10 @@ impl SourcePage {
 pub(super) struct SourceScan<'a> {
     import: &'a Import,
     query: ListQuery,
+    /// The queries that follow `query`; see [`split_at_directories`].
+    later_queries: std::vec::IntoIter<ListQuery>,
+    /// Keys and prefixes up to this one are skipped.
+    after: Option<String>,
     /// Versions of the last key seen, which may continue on the next page.
     pending_versions: Vec<ListedVersion>,
 }
@@ -118,9 +122,13 @@ impl<'a> SourceScan<'a> {
     pub(super) fn new(import: &'a Import, mut query: ListQuery) -> Self {
         query.with_versions &= import.settings.is_versioned;
         query.limit = query.limit.clamp(1, LIST_KEYS_MAX as u32);
+        let after = query.after.clone();
+        let (query, later_queries) = split_at_directories(query);
         Self {
             import,
             query,
+            later_queries: later_queries.into_iter(),
+            after,
             pending_versions: Vec::new(),
         }
     }
@@ -146,8 +154,7 @@ impl<'a> SourceScan<'a> {
                 mut prefixes,
                 continuation,
             } = self.import.list_source(&self.query).await?;
-            let is_after_start =
-                |key: &String| self.query.after.as_ref().is_none_or(|after| key > after);
+            let is_after_start = |key: &String| self.after.as_ref().is_none_or(|after| key > after);
             prefixes.retain(is_after_start);
             let mut complete_versions = std::mem::take(&mut self.pending_versions);
             complete_versions.extend(
@@ -155,9 +162,13 @@ impl<'a> SourceScan<'a> {
                     .into_iter()
                     .filter(|version| is_after_start(&version.key)),
             );
-            let is_last_page = continuation.is_empty();
+            let is_query_done = continuation.is_empty();
+            let is_last_page = is_query_done && self.later_queries.as_slice().is_empty();
             self.query.continuation = continuation;
-            if !is_last_page
+            if is_query_done && let Some(next_query) = self.later_queries.next() {
+                self.query = next_query;
+            }
+            if !is_query_done
                 && self.query.with_versions
                 && let Some(last_key) = complete_versions.last().map(|version| version.key.clone())
                 && prefixes.last().is_none_or(|prefix| *prefix < last_key)
@@ -172,8 +183,14 @@ impl<'a> SourceScan<'a> {
                 .map(|version| &version.key)
                 .max(prefixes.last());
             if last_entry.is_none() && !is_last_page {
-                self.query.limit = LIST_KEYS_MAX as u32;
+                if !is_query_done {
+                    self.query.limit = LIST_KEYS_MAX as u32;
+                }
                 continue;
+            }
+            if is_query_done {
+                // The next query's marker may precede this query's last keys.
+                self.after = last_entry.cloned();
             }
             let mut page = SourcePage {
                 end: last_entry.filter(|_| !is_last_page).cloned(),
@@ -239,24 +256,70 @@ impl Import {
         {
             return Ok(Listing::default());
         }
-        match self
-            .client()
-            .await?
-            .list(&self.settings.bucket, &query)
-            .await
+        let (client, bucket) = (self.client().await?, &self.settings.bucket);
+        let mut result = client.list(bucket, &query).await;
+        if is_invalid_minio_name(&result)
+            && let Some(marker) = query.after.take()
         {
-            // MinIO cannot store names such as `a//b` or `../a`, so it has no keys under them.
-            Err(RemoteError::Status {
-                status: 400, code, ..
-            }) if !query.prefix.is_empty()
-                && ["XMinioInvalidObjectName", "XMinioInvalidResourceName"]
-                    .contains(&code.as_str()) =>
-            {
-                Ok(Listing::default())
-            }
-            result => result,
+            // Start earlier; the caller skips the extra keys.
+            let marker = before_dot_component(&marker);
+            query.after = (marker.len() > query.prefix.len()).then(|| marker.to_owned());
+            result = client.list(bucket, &query).await;
+        }
+        // MinIO cannot store such names, so it has no keys under them.
+        if is_invalid_minio_name(&result) && !query.prefix.is_empty() {
+            return Ok(Listing::default());
+        }
+        result
+    }
+}
+
+/// Splits a recursive listing into consecutive queries whose markers have no slash after their
+/// prefix. Returns the first query, and the others in order.
+///
+/// For the marker `logs/5`, MinIO counts keys such as `logs-old/1` against the page size although
+/// they precede the marker, and then silently omits as many later keys. So this lists the rest of
+/// `logs/`, then the prefix `logs0` (`0` follows `/`), and then whatever follows that prefix.
+fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
+    let marker = match &query.after {
+        Some(marker) if query.delimiter.is_none() && marker.starts_with(&query.prefix) => marker,
+        _ => return (query, Vec::new()),
+    };
+    let subquery = |prefix: &str, after: Option<String>| ListQuery {
+        prefix: prefix.to_owned(),
+        after,
+        ..query.clone()
+    };
+    let (mut directory, mut later_queries) = (query.prefix.as_str(), Vec::new());
+    for (slash, _) in marker.match_indices('/') {
+        if slash >= query.prefix.len() {
+            let successor = format!("{}0", &marker[..slash]);
+            later_queries.push(subquery(
+                directory,
+                Some(format!("{successor}{}", char::MAX)),
+            ));
+            later_queries.push(subquery(&successor, None));
+            directory = &marker[..=slash];
         }
     }
+    later_queries.reverse();
+    (subquery(directory, Some(marker.clone())), later_queries)
+}
+
+/// Whether MinIO rejected the prefix or the marker, as it does for `a//b` or `../a`.
+fn is_invalid_minio_name(result: &Result<Listing, RemoteError>) -> bool {
+    matches!(result, Err(RemoteError::Status { status: 400, code, .. })
+        if ["XMinioInvalidObjectName", "XMinioInvalidResourceName"].contains(&code.as_str()))
+}
+
+/// Returns the part of `path` before its first `.` or `..` component.
+fn before_dot_component(path: &str) -> &str {
+    let components = path.split_inclusive('/');
+    let length: usize = components
+        .take_while(|component| !matches!(component.trim_end_matches('/').trim(), "." | ".."))
+        .map(str::len)
+        .sum();
+    &path[..length]
 }
 
 fn check_history_length(versions: &[ListedVersion]) -> Result<(), ImportError> {
@@ -294,6 +357,52 @@ mod tests {
             .iter()
             .map(|version| version.id)
             .collect()
+    }
+
+    #[test]
+    fn split_queries_list_each_later_key_once_and_in_order() {
+        let keys = [
+            "a", "a-b/c", "a/", "a/b", "a/b-/c", "a/b/c", "a/b/d", "a/b0", "a/b00", "a/c", "a0",
+            "a0/b", "a1", "b",
+        ];
+        let keys_of = |query: &ListQuery| -> Vec<&str> {
+            let is_listed =
+                |key: &&str| key.starts_with(&query.prefix) && Some(*key) > query.after.as_deref();
+            keys.into_iter().filter(is_listed).collect()
+        };
+        for prefix in ["", "a", "a/", "a/b"] {
+            for marker in keys.into_iter().filter(|key| key.starts_with(prefix)) {
+                let query = ListQuery {
+                    prefix: prefix.to_owned(),
+                    after: Some(marker.to_owned()),
+                    ..ListQuery::default()
+                };
+                let (first_query, later_queries) = split_at_directories(query.clone());
+                let mut listed_keys = Vec::new();
+                for subquery in std::iter::once(first_query).chain(later_queries) {
+                    if let Some(after) = &subquery.after {
+                        assert!(
+                            !after[subquery.prefix.len()..].contains('/'),
+                            "{subquery:?}"
+                        );
+                    }
+                    listed_keys.extend(keys_of(&subquery));
+                }
+                assert_eq!(listed_keys, keys_of(&query), "{query:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn marker_is_cut_before_a_dot_component() {
+        for (marker, expected) in [
+            (".", ""),
+            ("a/../b", "a/"),
+            ("a/ ./b", "a/"),
+            ("a/.b", "a/.b"),
+        ] {
+            assert_eq!(before_dot_component(marker), expected);
+        }
     }
 
     #[test]
