@@ -116,11 +116,12 @@ def describe(client: Any, bucket: str, key: str, version: Version) -> Version:
     return Version(version.id, md5(client.get_object(**target)["Body"].read()), version.listed, {name: head.get(name) for name in HEAD_FIELDS}, tags)
 
 
-def upload_parts(bucket: str, key: str, sizes: list[int], **checksum: str) -> None:
+def upload_parts(bucket: str, key: str, sizes: list[int], step: int = 1, **checksum: str) -> None:
     target = {"Bucket": bucket, "Key": key}
     upload = minio.create_multipart_upload(**target, **checksum)["UploadId"]
     parts = []
-    for number, size in enumerate(sizes, 1):
+    for index, size in enumerate(sizes):
+        number = 1 + index * step
         response = minio.upload_part(**target, UploadId=upload, PartNumber=number, Body=rng.randbytes(size), **checksum)
         parts.append({"PartNumber": number, **{name: response[name] for name in ("ETag", "ChecksumSHA256") if name in response}})
     minio.complete_multipart_upload(**target, UploadId=upload, MultipartUpload={"Parts": parts})
@@ -171,6 +172,7 @@ def populate() -> None:
     minio.put_object(Bucket="plain", Key="model", Body=b"model" * 400_000)
     upload_parts("plain", "parts", [5 * MIB + 1, 6 * MIB, 17])
     upload_parts("versioned", "parts", [5 * MIB, 3], ChecksumAlgorithm="SHA256")
+    upload_parts("plain", "skipped-part-number", [5 * MIB, 3], step=2, ChecksumAlgorithm="SHA256")
     upload_parts("versioned", "one-part", [1000])
     rule = {"ID": "tmp", "Status": "Enabled", "Filter": {"Prefix": "tmp/"}, "Expiration": {"Days": 7}}
     minio.put_bucket_lifecycle_configuration(Bucket="plain", LifecycleConfiguration={"Rules": [rule]})

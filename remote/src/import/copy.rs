@@ -23,6 +23,7 @@ use tenfour_ops::transfer::{
 };
 use tenfour_ops::{OpError, attributes, now_ms};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PARTS_MAX, PUT_BYTES_MAX};
+use tenfour_types::xml::{element_text, elements};
 use tenfour_types::{
     Attributes, Body, Checksum, ChecksumKind, ETag, Headers, Manifest, ObjectKey, PartRef, UploadId,
 };
@@ -109,7 +110,14 @@ impl SourceObject<'_> {
                 Ok(())
             }
             Some(part_count) if self.can_read_parts(part_count).await? => {
-                self.copy_parts(part_count, pace).await
+                match self.copy_parts(part_count, &[], pace).await {
+                    // MinIO cannot serve every part by number if the upload skipped some numbers.
+                    Err(ImportError::Source(error)) if error.status() == Some(416) => {
+                        let ranges = self.part_ranges(part_count).await?;
+                        self.copy_parts(part_count, &ranges, pace).await
+                    }
+                    result => result,
+                }
             }
             _ => self.copy_whole(pace).await,
         };
@@ -133,6 +141,31 @@ impl SourceObject<'_> {
             .send()
             .await?;
         Ok(content_length(&response)? < self.version.size)
+    }
+
+    /// Returns the `Range` header of each part, from GetObjectAttributes.
+    async fn part_ranges(&self, part_count: u32) -> Result<Vec<String>, RemoteError> {
+        let request = self
+            .request(Method::GET)
+            .query("attributes", "")
+            .header("x-amz-object-attributes", "ObjectParts")
+            .header("x-amz-max-parts", &PARTS_MAX.to_string());
+        let xml = request.send().await?.text().await?;
+        let mut end = 0_u64;
+        let ranges: Option<Vec<String>> = elements(&xml, "Part")
+            .map(|part| {
+                let (start, size) = (end, element_text(part, "Size")?.parse::<u64>().ok()?);
+                end = start.checked_add(size)?;
+                Some(format!("bytes={start}-{}", end.checked_sub(1)?))
+            })
+            .collect();
+        ranges
+            .filter(|ranges| ranges.len() == part_count as usize)
+            .ok_or_else(|| {
+                RemoteError::InvalidResponse(
+                    "the list of the object's parts is incomplete".to_owned(),
+                )
+            })
     }
 
     fn identity(&self) -> VersionIdentity {
@@ -223,7 +256,13 @@ impl SourceObject<'_> {
         })
     }
 
-    async fn copy_parts(&self, part_count: u32, pace: &Pace) -> Result<(), ImportError> {
+    /// Reads the parts by these `Range` headers or, if there are none, by their numbers.
+    async fn copy_parts(
+        &self,
+        part_count: u32,
+        ranges: &[String],
+        pace: &Pace,
+    ) -> Result<(), ImportError> {
         let head = self.head().await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let mut upload_headers = headers.clone();
@@ -256,6 +295,7 @@ impl SourceObject<'_> {
                 .map(|number| {
                     self.copy_part(
                         (upload, number, part_count),
+                        ranges.get(number as usize - 1).map(String::as_str),
                         &encryption,
                         expected_digests.checksum_kinds(),
                         pace,
@@ -280,16 +320,19 @@ impl SourceObject<'_> {
     async fn copy_part(
         &self,
         (upload, number, part_count): (UploadId, u32, u32),
+        range: Option<&str>,
         encryption: &WriteEncryption,
         checksum_kinds: Vec<ChecksumKind>,
         pace: &Pace,
     ) -> Result<(PartRef, BodySummary), ImportError> {
         let _permit = pace.admit(self.version.size / u64::from(part_count)).await;
-        let response = self
-            .request(Method::GET)
-            .query("partNumber", &number.to_string())
-            .send()
-            .await?;
+        let request = match range {
+            Some(range) => self.request(Method::GET).header("range", range),
+            None => self
+                .request(Method::GET)
+                .query("partNumber", &number.to_string()),
+        };
+        let response = request.send().await?;
         let bytes = content_length(&response)?;
         let destination = Destination::Part {
             key: self.key.clone(),
