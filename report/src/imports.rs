@@ -71,13 +71,26 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
 }
 
 impl ImportStatus {
-    /// Returns `copying`, `interrupted`, `copied`, or `incomplete` if the pass ended with failures.
+    /// Returns `copying`, `interrupted`, `copied`, or `incomplete` if the pass ended with failed
+    /// keys or vanished versions.
     pub fn state(&self) -> &'static str {
         match self.progress.copied.is_done {
-            true if self.progress.failed_keys > 0 => "incomplete",
+            true if self.progress.failed_keys > 0 || self.vanished_versions() > 0 => "incomplete",
             true => "copied",
             false if self.interruption().is_some() => "interrupted",
             false => "copying",
+        }
+    }
+
+    /// Returns how many of the versions that were counted at the source a finished pass did not find.
+    pub fn vanished_versions(&self) -> u64 {
+        let ImportProgress {
+            counted, copied, ..
+        } = &self.progress;
+        if copied.is_done {
+            counted.versions.saturating_sub(copied.versions)
+        } else {
+            0
         }
     }
 
@@ -100,9 +113,11 @@ impl ImportStatus {
     /// Describes what needs an operator's attention.
     pub fn problem(&self) -> Option<String> {
         let (bucket, failed_keys) = (&self.bucket, self.progress.failed_keys);
+        let vanished_versions = self.vanished_versions();
         match self.interruption() {
             Some(reason) => Some(format!("the import into {bucket} is interrupted: {reason}")),
-            None => (failed_keys > 0).then(|| format!("the import into {bucket} failed for {failed_keys} of the keys; see `tenfour import status`")),
+            None if failed_keys > 0 => Some(format!("the import into {bucket} failed for {failed_keys} of the keys; `tenfour import status` lists them")),
+            None => (vanished_versions > 0).then(|| format!("the source of the import into {bucket} has {vanished_versions} fewer versions than were counted; check the source, then run `tenfour import start` again")),
         }
     }
 
@@ -223,6 +238,19 @@ mod tests {
             .seconds_left(),
             None
         );
+        let shrunk = status(ImportProgress {
+            counted: ImportScan {
+                versions: 7,
+                ..scan(0, true)
+            },
+            copied: scan(0, true),
+            ..progress.clone()
+        });
+        assert_eq!(
+            (shrunk.state(), shrunk.vanished_versions()),
+            ("incomplete", 7)
+        );
+        assert!(shrunk.problem().is_some());
         let stalled = status(ImportProgress {
             updated_ms: 1,
             ..progress

@@ -36,7 +36,7 @@ pub enum ImportCommand {
         /// Show only this bucket.
         #[arg(long, value_parser = BucketName::new)]
         bucket: Option<BucketName>,
-        /// Show the progress until the copy is done; exit status 1 if keys failed.
+        /// Show the progress until the copy is done; exit status 1 if it is incomplete.
         #[arg(long)]
         wait: bool,
     },
@@ -216,7 +216,7 @@ async fn show_status(
         "imports": imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
         "cancelled": cancelled.iter().map(BucketName::as_str).collect::<Vec<_>>(),
     }));
-    if should_wait && imports.iter().any(|import| import.progress.failed_keys > 0) {
+    if should_wait && imports.iter().any(|import| import.state() == "incomplete") {
         return Err(CheckFailed.into());
     }
     Ok(())
@@ -279,15 +279,23 @@ fn summarize(comparison: &Comparison) -> String {
 
 async fn finish(session: &Session, import: &Import) -> Result<()> {
     let bucket = &import.bucket.name;
-    if !import.progress().await?.copied.is_done {
+    let progress = import.progress().await?;
+    if !progress.copied.is_done {
         bail!(
             "the import into {bucket} is still copying; wait with `tenfour import status --wait`"
+        );
+    }
+    if progress.counted.versions > progress.copied.versions {
+        bail!(
+            "the source had {} versions, but the copy found only {}; check the source, then run `tenfour import start` again",
+            progress.counted.versions,
+            progress.copied.versions
         );
     }
     let comparison = verify(session, import, false).await?;
     if !comparison.is_complete() {
         bail!(
-            "the import into {bucket} is incomplete: run `tenfour import start` again to copy the rest, or `tenfour import cancel` to keep only what has been copied"
+            "the import into {bucket} is incomplete: run `tenfour import start` again to retry. If versions cannot be copied, delete them at the source, or end the import without them with `tenfour import cancel --forget-deletions`"
         );
     }
     import.detach().await?;

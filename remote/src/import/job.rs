@@ -78,7 +78,12 @@ impl Import {
             .unwrap_or_default();
         if result.is_ok() {
             progress.copied.is_done = true;
-            progress.counted = progress.copied.clone();
+            // A higher count is kept, so that the status shows that versions disappeared.
+            let counted_versions = progress.counted.versions.max(progress.copied.versions);
+            progress.counted = ImportScan {
+                versions: counted_versions,
+                ..progress.copied.clone()
+            };
             tracing::info!(bucket = %self.bucket.name, failed_keys = progress.failed_keys, "the import has copied the source");
         }
         record_progress(&self.metadata, self.bucket.id, progress).await?;
