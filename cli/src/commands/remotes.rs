@@ -2,7 +2,7 @@
 
 use super::admin::MasterKeyArguments;
 use super::session::{Session, noteln, outln};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::json;
 use std::path::PathBuf;
 use tenfour_kms::KeyManager;
@@ -93,7 +93,12 @@ async fn add(session: &Session, arguments: AddArguments) -> Result<()> {
     let url = &remote.endpoint.url;
     check_credentials(&remote.connect(&keys, &config).await?)
         .await
-        .with_context(|| format!("failed to sign in to {url}"))?;
+        .map_err(|error| {
+            anyhow!(
+                "failed to sign in to {url}: {error}{}",
+                connection_hint(url, &error)
+            )
+        })?;
     remote.save(&metadata).await?;
     if url.starts_with("http:") {
         noteln!(
@@ -111,6 +116,27 @@ async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
         // The credentials are valid, but limited to some buckets.
         Err(RemoteError::Status { code, .. }) if code == "AccessDenied" => Ok(()),
         result => result.map(drop),
+    }
+}
+
+/// Returns advice for common mistakes with TLS, to append to the error; empty if there is none.
+fn connection_hint(url: &str, error: &RemoteError) -> &'static str {
+    match error {
+        RemoteError::Unreachable(reason) if reason.contains("UnknownIssuer") => {
+            "; pass the certificate of its CA with --ca-file"
+        }
+        RemoteError::Unreachable(reason) if reason.contains("CaUsedAsEndEntity") => {
+            "; a server's certificate must not be a CA certificate: create it with `-addext basicConstraints=critical,CA:FALSE`"
+        }
+        RemoteError::Unreachable(reason) if reason.contains("InvalidContentType") => {
+            "; the server does not seem to use TLS, so try http://"
+        }
+        RemoteError::Status {
+            status: 400, code, ..
+        } if code.is_empty() && url.starts_with("http:") => {
+            "; the server may require TLS, so try https://"
+        }
+        _ => "",
     }
 }
 

@@ -191,6 +191,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     sites.minio.kill();
     sites.run_clients("outage");
     sites.tenfour("status");
+    sites.tenfour(&start("locked", "--concurrency 2"));
     sites.minio.restart();
 
     sites.tenfour("import cancel --bucket plain");

@@ -12,6 +12,8 @@ const MEMORY_MIB: usize = 128;
 const TRANSFER_MIB_MAX: u64 = 16;
 /// How long unused bandwidth accumulates for a burst.
 const BURST: Duration = Duration::from_millis(100);
+/// How often a rate-limited transfer counts its progress.
+const STEPS_PER_SECOND: u64 = 10;
 
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
@@ -45,9 +47,19 @@ impl Pace {
 
     /// Like `throttle`, and counts the bytes as progress.
     pub(super) async fn consume(&self, bytes: usize) {
-        self.throttle(bytes).await;
-        self.received_bytes
-            .fetch_add(bytes as u64, Ordering::Relaxed);
+        // At a low limit, one chunk may take minutes. Count it in steps, so that the reported rate
+        // is steady.
+        let step_bytes = self
+            .bytes_per_second
+            .map_or(bytes, |rate| (rate / STEPS_PER_SECOND).max(1) as usize);
+        let mut remaining_bytes = bytes;
+        while remaining_bytes > 0 {
+            let bytes = remaining_bytes.min(step_bytes);
+            self.throttle(bytes).await;
+            self.received_bytes
+                .fetch_add(bytes as u64, Ordering::Relaxed);
+            remaining_bytes -= bytes;
+        }
     }
 
     /// Waits until the rate limit allows for bytes that were just received.

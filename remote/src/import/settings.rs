@@ -234,7 +234,12 @@ pub async fn copy_settings(
                     status: 400..=499 | 501,
                     code,
                     message,
-                }) => Some(format!("{code}: {message}")),
+                }) => Some(match setting.subresource {
+                    "encryption" => format!(
+                        "{code}: {message} (new objects are stored unencrypted until you set the bucket's default encryption)"
+                    ),
+                    _ => format!("{code}: {message}"),
+                }),
                 Err(error) => return Err(error),
             },
         };

@@ -14,7 +14,7 @@ use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
 use tenfour_ops::requester::root_user;
 use tenfour_ops::{Backend, now_ms};
 use tenfour_rdma::Fabric;
-use tenfour_remote::client::{Endpoint, ListQuery, Method, RemoteClient};
+use tenfour_remote::client::{Endpoint, ListQuery, Method, RemoteClient, RemoteError};
 use tenfour_remote::import::ImportSettings;
 use tenfour_remote::import::settings::{S3Bucket, SettingOutcome, copy_settings};
 use tenfour_remote::remotes::Remote;
@@ -72,15 +72,21 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         name: &source_name,
     };
     let source_text = format!("{}/{source_name}", remote.name);
-    let is_versioned = probe(source, config.buckets.get(name))
-        .await
-        .with_context(|| format!("cannot import from {source_text}"))?;
-
     let existing_bucket = config.buckets.get(name);
     if existing_bucket.is_some() && arguments.owner.is_some() {
         bail!("the bucket {name} already exists, so --owner cannot apply");
     }
     let running_import = existing_bucket.and_then(|bucket| gateway.import(bucket.id));
+    let is_outage = |error: &anyhow::Error| {
+        error
+            .downcast_ref::<RemoteError>()
+            .is_some_and(RemoteError::is_transient)
+    };
+    let is_versioned = match (probe(source, existing_bucket).await, &running_import) {
+        // The limits of a running import can be changed while its source is down.
+        (Err(error), Some(import)) if is_outage(&error) => import.settings.is_versioned,
+        (result, _) => result.with_context(|| format!("cannot import from {source_text}"))?,
+    };
     let cancelled_settings =
         existing_bucket.and_then(|bucket| ImportSettings::cancelled(&config, bucket.id));
     // The progress of a cancelled import is still stored, and only a later pass replaces it.
@@ -161,7 +167,7 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         }
         outln!(
             session,
-            "object ACLs and unfinished multipart uploads are not imported"
+            "quotas, object ACLs and unfinished multipart uploads are not imported"
         );
         outln!(
             session,
