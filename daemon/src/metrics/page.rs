@@ -15,6 +15,7 @@ use tenfour_metadata_client::api::Backups;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::index::Backlog;
 use tenfour_placement::{ClusterMap, NodeState};
+use tenfour_report::imports::ImportStatus;
 use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::Health;
 use tenfour_report::replication::{BucketReplication, Replication};
@@ -95,6 +96,7 @@ impl MetricsPage {
         if let Some(replication) = &health.replication {
             self.add_replication(replication);
         }
+        self.add_imports(&health.imports);
         self.add_redundancy(health);
     }
 
@@ -158,6 +160,39 @@ impl MetricsPage {
             "event_target_failing",
             help,
             samples_of(|backlog| f64::from(u8::from(!backlog.error.is_empty()))),
+        );
+    }
+
+    fn add_imports(&mut self, imports: &[ImportStatus]) {
+        let mut add = |name: &str, help: &str, read_field: fn(&ImportStatus) -> u64| {
+            let series = imports.iter().map(|import| {
+                (
+                    vec![("bucket", import.bucket.to_string())],
+                    read_field(import) as f64,
+                )
+            });
+            self.add_gauges(name, help, series);
+        };
+        add(
+            "import_remaining_versions",
+            "Versions counted at the source that the current pass has not reached",
+            |import| {
+                import
+                    .progress
+                    .counted
+                    .versions
+                    .saturating_sub(import.progress.copied.versions)
+            },
+        );
+        add(
+            "import_failed_keys",
+            "Keys that the current pass failed to copy",
+            |import| import.progress.failed_keys,
+        );
+        add(
+            "import_interrupted",
+            "1 if the import is interrupted by an outage or a quota",
+            |import| u64::from(import.state() == "interrupted"),
         );
     }
 
