@@ -79,6 +79,33 @@ const fn shift_factor(bytes: u64) -> u64 {
     factor
 }
 
+/// The product of each hexadecimal digit of a CRC with `shift_factor(CRC_BLOCK_BYTES)`, indexed by
+/// the digit's place and value.
+static BLOCK_SHIFT_PRODUCTS: [[u64; 16]; 16] = {
+    let factor = shift_factor(CRC_BLOCK_BYTES as u64);
+    let mut products = [[0; 16]; 16];
+    let mut place = 0;
+    while place < products.len() {
+        let mut digit = 1;
+        while digit < 16 {
+            products[place][digit] = multiply_polynomials((digit as u64) << (4 * place), factor);
+            digit += 1;
+        }
+        place += 1;
+    }
+    products
+};
+
+/// Multiplies `crc` by `shift_factor(CRC_BLOCK_BYTES)`. The multiplication is linear, so 16
+/// independent table lookups replace the 64 dependent steps of `multiply_polynomials`.
+fn shift_by_block(crc: u64) -> u64 {
+    let mut product = 0;
+    for (place, products) in BLOCK_SHIFT_PRODUCTS.iter().enumerate() {
+        product ^= products[(crc >> (4 * place) & 15) as usize];
+    }
+    product
+}
+
 /// Computes the block CRCs of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (in a payload
 /// longer than `SHARD_BYTES_MAX`) are ignored, so check [`BlockSums::fits`] first.
 #[must_use]
@@ -111,11 +138,10 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     if sums.len() != payload_bytes.div_ceil(CRC_BLOCK_BYTES) {
         return None;
     }
-    const BLOCK_SHIFT: u64 = shift_factor(CRC_BLOCK_BYTES as u64);
     let (full_block_sums, partial_block_sums) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
     let crc = full_block_sums
         .iter()
-        .fold(0, |crc, sum| multiply_polynomials(crc, BLOCK_SHIFT) ^ sum);
+        .fold(0, |crc, sum| shift_by_block(crc) ^ sum);
     let partial_block_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
     Some(
         partial_block_sums
@@ -270,6 +296,11 @@ mod tests {
         #[test]
         fn combine_matches_crc_fast_for_any_length(a in any::<u64>(), b in any::<u64>(), b_len in 0..1_u64 << 45) {
             prop_assert_eq!(crc64_combine(a, b, b_len), crc_fast::checksum_combine(Crc64Nvme, a, b, b_len));
+        }
+
+        #[test]
+        fn block_shift_table_matches_multiplication(crc in any::<u64>()) {
+            prop_assert_eq!(shift_by_block(crc), crc64_combine(crc, 0, CRC_BLOCK_BYTES as u64));
         }
 
         #[test]
