@@ -41,6 +41,14 @@ struct VerifiedChunk {
     digest: [u8; 32],
 }
 
+impl VerifiedChunk {
+    /// Moves the chunk into `buffer`, which must have the chunk's length.
+    fn move_into(&mut self, mut buffer: Buffer) {
+        buffer.copy_from_slice(&self.data);
+        self.data = buffer.freeze();
+    }
+}
+
 /// The deliveries that one gateway has requested. Each runs in a task of its own.
 pub(super) struct Deliveries {
     node_state: Arc<NodeState>,
@@ -227,12 +235,6 @@ impl Deliveries {
         if !self.node_state.epoch_check.can_serve_reads(shard.disk) {
             return Err(ShardError::DiskOut);
         }
-        let private_buffer = match private_pool {
-            Some(private_pool) => {
-                Some(acquire_with_timeout(private_pool.lease(range.len())).await?)
-            }
-            None => None,
-        };
         let block_range = whole_blocks(range.clone(), shard_bytes);
         let memory =
             acquire_with_timeout(pool.lease(fetch_buffer_bytes(block_range.len()))).await?;
@@ -246,16 +248,32 @@ impl Deliveries {
             is_background: false,
         };
         let (sender, receiver) = oneshot::channel();
+        let copy_pool = private_pool.cloned();
         // Hash and copy on the disk's reader thread: the bytes are in its CPU's cache, and each
         // disk has its own reader thread, whereas all connections share one thread.
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
-            let chunk = result.map_err(|(_, error)| error).and_then(|blocks| {
-                extract_chunk(blocks, range, digest_kind, private_buffer).ok_or(ShardError::Disk)
+            let result = result.map_err(|(_, error)| error).and_then(|blocks| {
+                let mut chunk =
+                    extract_chunk(blocks, range, digest_kind).ok_or(ShardError::Disk)?;
+                // Lease only after the disk read, so that successive chunks reuse the same few
+                // pages of the private pool, which are more likely to be in the CPU's cache.
+                let buffer = copy_pool.and_then(|pool| pool.try_lease(chunk.data.len()));
+                let is_copied = buffer.is_some();
+                if let Some(buffer) = buffer {
+                    chunk.move_into(buffer);
+                }
+                Ok((chunk, is_copied))
             });
-            drop(sender.send(chunk));
+            drop(sender.send(result));
         };
         store.fetch_with(options, fetch_range, memory, Box::new(on_done));
-        receiver.await.unwrap_or(Err(ShardError::DiskOut))
+        let (mut chunk, is_copied) = receiver.await.unwrap_or(Err(ShardError::DiskOut))?;
+        if !is_copied && let Some(private_pool) = private_pool {
+            // The pool was full or fragmented, and the reader thread must not wait.
+            let buffer = acquire_with_timeout(private_pool.lease(chunk.data.len())).await?;
+            chunk.move_into(buffer);
+        }
+        Ok(chunk)
     }
 }
 
@@ -274,7 +292,6 @@ fn extract_chunk(
     blocks: FetchedBlocks<Buffer>,
     range: Range<usize>,
     digest_kind: DigestKind,
-    private_buffer: Option<Buffer>,
 ) -> Option<VerifiedChunk> {
     let start = blocks.range.start + range.start % CRC_BLOCK_BYTES;
     let data = blocks.memory.freeze().slice(start..start + range.len())?;
@@ -286,13 +303,6 @@ fn extract_chunk(
             crc64_digest(crc64_of_blocks(block_sums, data.len())?)
         }
         DigestKind::Crc64 => crc64_digest(crc64(&data)),
-    };
-    let data = match private_buffer {
-        Some(mut buffer) => {
-            buffer.copy_from_slice(&data);
-            buffer.freeze()
-        }
-        None => data,
     };
     Some(VerifiedChunk { data, digest })
 }
