@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"math/rand"
 	"testing"
 	"testing/iotest"
@@ -48,6 +49,12 @@ func TestBatchItemsSucceedAndFailSeparately(t *testing.T) {
 	isKind(t, results[5].Err, NotFound)
 	if !bytes.Equal(results[6].Data, objects[2].Data[4089:]) {
 		t.Fatalf("wrong suffix: %+v", results[6])
+	}
+
+	results, err = client.ReadMany(ctx, bucket, []GetItem{{Key: "batch/2", Start: 5, Length: math.MaxInt64}})
+	must(t, err)
+	if !bytes.Equal(results[0].Data, objects[2].Data[5:]) {
+		t.Fatalf("wrong data for an unlimited length: %+v", results[0])
 	}
 
 	results, err = client.GetMany(ctx, bucket, items, make([]byte, 5000))

@@ -7,6 +7,7 @@ import (
 	"encoding/xml"
 	"errors"
 	"io"
+	"math"
 	"net/http"
 	"net/url"
 	"sort"
@@ -105,7 +106,7 @@ func reading(method, bucket, key string, options *GetOptions) (*request, error) 
 		return nil, invalid("Last cannot be combined with Start or Length")
 	case options.Last > 0:
 		request.headers["range"] = "bytes=-" + strconv.FormatInt(options.Last, 10)
-	case options.Length > 0:
+	case options.Length > 0 && options.Length <= math.MaxInt64-options.Start:
 		request.headers["range"] = first + strconv.FormatInt(options.Start+options.Length-1, 10)
 	case options.Start > 0:
 		request.headers["range"] = first
