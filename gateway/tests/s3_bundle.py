@@ -17,6 +17,7 @@ import sys
 import tarfile
 import tempfile
 import urllib.parse
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -31,15 +32,24 @@ READER = Credentials(sys.argv[4], sys.argv[5])
 ERRORS = "__bundle_errors.json"
 
 
-def bundle(keys: list[str], user: Credentials = OWNER, sent_body: bytes | None = None, bucket: str = "bucket", **options: str) -> tuple[int, bytes]:
+def bundle(
+    keys: list[str],
+    user: Credentials = OWNER,
+    sent_body: bytes | None = None,
+    bucket: str = "bucket",
+    query: str = "bundle",
+    before_reading: Callable[[], object] = lambda: None,
+    **options: str,
+) -> tuple[int, bytes]:
     body = json.dumps({"keys": keys}).encode()
     headers = {"Content-Type": "application/json", "X-Amz-Content-SHA256": hashlib.sha256(body).hexdigest()}
     headers |= {f"X-Tigris-Bundle-{name.replace('_', '-')}": value for name, value in {"format": "tar", **options}.items()}
-    request = AWSRequest("POST", f"{ENDPOINT}/{bucket}?bundle", headers, body)
+    request = AWSRequest("POST", f"{ENDPOINT}/{bucket}?{query}", headers, body)
     SigV4Auth(user, "s3", "us-east-1").add_auth(request)
     connection = http.client.HTTPConnection(urllib.parse.urlsplit(ENDPOINT).netloc, timeout=60)
-    connection.request("POST", f"/{bucket}?bundle", sent_body or body, dict(request.headers.items()))
+    connection.request("POST", f"/{bucket}?{query}", sent_body or body, dict(request.headers.items()))
     response = connection.getresponse()
+    before_reading()
     return response.status, response.read()
 
 
@@ -105,6 +115,12 @@ def main() -> None:
     assert_error(bundle(["open/1"], bucket="no-such-bucket"), 404, "NoSuchBucket")
     assert_error(bundle(["open/1"] * 5001), 400, "InvalidArgument")
     assert_error(bundle(["open/1"], format="zip"), 400, "InvalidArgument")
+
+    # The objects are opened together, but socket buffers hold only the first few.
+    s3.put_object(Bucket="bucket", Key="open/large", Body=bytes(1 << 20))
+    *found, (name, document) = members(bundle(["open/large"] * 100, READER, before_reading=lambda: s3.delete_bucket_policy(Bucket="bucket")))
+    assert name == ERRORS, "the bundle continued after its user had lost access"
+    assert [entry["reason"] for entry in json.loads(document)["skipped"]] == ["AccessDenied"] * (100 - len(found))
 
 
 if __name__ == "__main__":

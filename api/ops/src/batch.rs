@@ -13,8 +13,8 @@ use crate::{Backend, OpError};
 use futures::StreamExt as _;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::Config;
-use tenfour_types::ObjectKey;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
+use tenfour_types::{Attributes, ObjectKey};
 
 /// Maximum number of concurrent opens that need a separate lookup or a call to a key service.
 const CONCURRENT_OPENS_MAX: usize = 32;
@@ -28,6 +28,22 @@ pub struct BatchRead {
     pub access: AccessRequest,
     pub key: ObjectKey,
     pub range: ReadRange,
+}
+
+impl BatchRead {
+    /// Authorizes the read. `attributes` are the object's, or `None` if it does not exist.
+    pub fn authorize(
+        &self,
+        config: &Config,
+        attributes: Option<&Attributes>,
+    ) -> Result<(), ReadError> {
+        if self.access.depends_on_object(config) {
+            self.access.with_object(attributes.cloned()).check(config)?;
+        } else {
+            self.access.check(config)?;
+        }
+        Ok(())
+    }
 }
 
 /// The opened object, or the reason why the read failed.
@@ -103,7 +119,7 @@ pub async fn open_many(
 fn authorize_lookup_result(
     backend: &dyn Backend,
     config: &Config,
-    BatchRead { access, key, .. }: &BatchRead,
+    read: &BatchRead,
     result: Result<OpenObject, ReadError>,
 ) -> Option<Result<OpenObject, ReadError>> {
     let attributes = match &result {
@@ -115,14 +131,10 @@ fn authorize_lookup_result(
         // may need for the decision.
         Err(_) => return None,
     };
-    let decision = if access.depends_on_object(config) {
-        access.with_object(attributes.cloned()).check(config)
-    } else {
-        access.check(config)
-    };
+    let decision = read.authorize(config, attributes);
     Some(match (decision, result) {
-        (Err(error), _) => Err(error.into()),
-        (_, Err(error)) if must_hide_absence(backend, access, key, &error) => {
+        (Err(error), _) => Err(error),
+        (_, Err(error)) if must_hide_absence(backend, &read.access, &read.key, &error) => {
             Err(AccessError::Denied.into())
         }
         (_, result) => result,

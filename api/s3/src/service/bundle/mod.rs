@@ -269,6 +269,7 @@ impl Bundle {
             let duration = started_at.elapsed();
             for object in window {
                 let key = &self.keys[position];
+                let object = object.and_then(|object| self.authorize_again(position, object));
                 self.record(position, object.as_ref().err(), duration);
                 match object {
                     Ok(object) => {
@@ -296,6 +297,15 @@ impl Bundle {
         }
         output.write(&tar::END_OF_ARCHIVE).await?;
         output.finish(&totals).await
+    }
+
+    /// A slow client may receive an object minutes after it was opened, and may have lost the right to
+    /// read it by then.
+    fn authorize_again(&self, position: usize, object: OpenObject) -> OpenResult {
+        if let Ok(read) = &self.reads[position] {
+            read.authorize(&self.backend.config(), Some(&object.attributes))?;
+        }
+        Ok(object)
     }
 
     /// Counts a key as a GET, and adds its error to its audit entry. Its bytes count for the bundle.
