@@ -551,6 +551,32 @@ mod tests {
     }
 
     #[test]
+    fn failure_is_audited_under_the_requested_key() {
+        let config = config();
+        let audit_failure = |checks: &[(&str, &'static str, Option<&str>)]| {
+            let context = RequestContext::new(None, "id");
+            let request = |user: &str, action: &'static str, key: Option<&str>| {
+                access_request(user, "photos", None)
+                    .with_request_context(Some(&context))
+                    .for_actions(&[action], key)
+            };
+            for &(user, action, key) in checks {
+                let _ = request(user, action, key).check(&config);
+            }
+            request("alice", "s3:GetObject", Some("key")).record_failure("AccessDenied");
+            let entry = context.trail().first().unwrap();
+            assert_eq!(entry.verdict.resource, "arn:aws:s3:::photos/key");
+            assert_eq!(entry.error.as_deref(), Some("AccessDenied"));
+            entry.verdict.decision
+        };
+        let allowed_read = ("alice", "s3:GetObject", Some("key"));
+        assert!(audit_failure(&[allowed_read]).is_allowed);
+        assert!(!audit_failure(&[("unknown", "s3:GetObject", Some("key"))]).is_allowed);
+        let decision = audit_failure(&[allowed_read, ("bob", "s3:ListBucket", None)]);
+        assert!(!decision.is_allowed && decision.reason.starts_with("s3:ListBucket"));
+    }
+
+    #[test]
     fn disabled_user_and_replaced_secret_are_denied() {
         let mut config = config();
         config.users.get_mut("alice").unwrap().enabled = false;

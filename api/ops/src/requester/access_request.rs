@@ -1,7 +1,9 @@
 //! Authorizes requests for a bucket and its objects.
 
 use super::bucket_policies::{BucketPolicies, PublicAccessBlock, uses_object_tags};
-use super::{AccessQuery, RequestContext, Requester, identity_policies, overwrite_condition_keys};
+use super::{
+    AccessQuery, RequestContext, Requester, Verdict, identity_policies, overwrite_condition_keys,
+};
 use crate::actions::{self, PUT_OBJECT, applies_to_existing_object, is_allowed_for_initiator};
 use crate::condition_keys::ConditionValue;
 use crate::stored_acls;
@@ -101,6 +103,40 @@ impl AccessRequest {
             request_context.trail = request_context.trail.branch(version_id);
         }
         request
+    }
+
+    /// Records that the request failed with an S3 error code. Makes sure that it has a line in the
+    /// audit log, and that the line names the request's own resource.
+    pub fn record_failure(&self, code: &str) {
+        let Some(context) = self.requester.request_context() else {
+            return;
+        };
+        context.trail().record_error(code);
+        let (principal, reason) = match context.verdict() {
+            Some(verdict) if verdict.resource == self.details.resource => return,
+            Some(Verdict {
+                principal,
+                action,
+                resource,
+                decision,
+            }) => (
+                principal,
+                format!("{action} on {resource}: {}", decision.reason),
+            ),
+            None => (
+                String::new(),
+                "the request failed before any policy was evaluated".to_owned(),
+            ),
+        };
+        context.record_verdict(Verdict {
+            principal,
+            action: self.details.main_action.to_owned(),
+            resource: self.details.resource.clone(),
+            decision: Decision {
+                is_allowed: false,
+                reason,
+            },
+        });
     }
 
     /// Sets the event kind, for an object that is created by something other than a PUT.

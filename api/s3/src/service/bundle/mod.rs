@@ -160,12 +160,15 @@ impl BundleRoute {
             .await;
         let memory_permit = memory_permit.ok_or_else(slow_down)?;
         let to_read = |key: &String| {
+            let access = access
+                .with_separate_audit_entry(None)
+                .for_actions(&[actions::GET_OBJECT], Some(key));
+            let key = ObjectKey::new(key)
+                .map_err(|error| Rejection::new("InvalidArgument", error.to_string()))
+                .inspect_err(|error| access.record_failure(error.code()))?;
             Ok(BatchRead {
-                key: ObjectKey::new(key)
-                    .map_err(|error| Rejection::new("InvalidArgument", error.to_string()))?,
-                access: access
-                    .with_separate_audit_entry(None)
-                    .for_actions(&[actions::GET_OBJECT], Some(key)),
+                access,
+                key,
                 range: ReadRange::All,
             })
         };
@@ -312,8 +315,8 @@ impl Bundle {
     fn record(&self, position: usize, error: Option<&Rejection>, duration: Duration) {
         let read = self.reads[position].as_ref().ok();
         let context = read.and_then(|read| read.access.requester().request_context());
-        if let Some((context, error)) = context.zip(error) {
-            context.trail().record_error(error.code());
+        if let Some((read, error)) = read.zip(error) {
+            read.access.record_failure(error.code());
         }
         let status = error.map_or(StatusCode::OK, |error| {
             let status = to_s3_error(error.clone()).status_code();
