@@ -115,6 +115,7 @@ def main() -> None:
     assert_error(bundle(["open/1"], bucket="no-such-bucket"), 404, "NoSuchBucket")
     assert_error(bundle(["open/1"] * 5001), 400, "InvalidArgument")
     assert_error(bundle(["open/1"], format="zip"), 400, "InvalidArgument")
+    assert_error(bundle(["open/1"], query="bundle&versionId=null"), 501, "NotImplemented")
 
     # The objects are opened together, but socket buffers hold only the first few.
     s3.put_object(Bucket="bucket", Key="open/large", Body=bytes(1 << 20))

@@ -135,6 +135,7 @@ impl BundleRoute {
             .with_request_context(request.extensions.get())
             .with_session(request.extensions.get());
         self.key_usage.record(&requester, "s3");
+        request::check_query(request.uri.query())?;
         let options = Options::from_headers(&request.headers)?;
         let domain = self.operations.domain.as_deref();
         let (bucket, _) = host::bucket_and_path(&request.headers, &request.uri, domain)

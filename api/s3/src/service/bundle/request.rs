@@ -1,6 +1,7 @@
 //! Parses the headers and the key list of a bundle request (`POST ?bundle`).
 
 use crate::errors::{Rejection, not_implemented};
+use crate::query::Query;
 use crate::request::headers::{joined_values, reject_unsupported};
 use hyper::HeaderMap;
 use quick_xml::Reader;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Deserializer};
 use std::fmt;
 
 const KEYS_MAX: usize = 5000;
+const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 const FORMAT_HEADER: &str = "x-tigris-bundle-format";
 const ON_ERROR_HEADER: &str = "x-tigris-bundle-on-error";
 const COMPRESSION_HEADER: &str = "x-tigris-bundle-compression";
@@ -84,8 +86,27 @@ impl Options {
     }
 }
 
+/// Rejects parameters that a bundle would ignore, such as `versionId`.
+pub(super) fn check_query(query: Option<&str>) -> Result<(), Rejection> {
+    let is_supported = |name: &str| {
+        // All but the first two belong to presigned URLs.
+        matches!(
+            name,
+            "bundle" | "x-id" | "AWSAccessKeyId" | "Expires" | "Signature"
+        ) || name.to_ascii_lowercase().starts_with("x-amz-")
+    };
+    let query = Query::parse(query).unwrap_or_default();
+    match query.pairs().find(|(name, _)| !is_supported(name)) {
+        Some((name, _)) => Err(not_implemented(&format!(
+            "The query parameter {name:?} on a bundle request"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Parses `{"keys": [...]}` or `<Bundle><Object><Key>...`.
 pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
+    let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
     let keys = if body.trim_ascii_start().starts_with(b"<") {
         parse_xml(body).ok_or_else(|| {
             "the XML does not have the form <Bundle><Object><Key>...</Key></Object></Bundle>"
@@ -183,8 +204,17 @@ mod tests {
         let xml = "<?xml version=\"1.0\"?>\n<Bundle xmlns=\"x\">\n<Object><Key>a&amp;b</Key></Object>\
                    <Object><Key> c</Key></Object></Bundle>";
         for body in [xml, r#"{"keys": ["a&b", " c"]}"#] {
-            assert_eq!(parse_keys(body.as_bytes()).unwrap(), ["a&b", " c"]);
+            for body in [body.to_owned(), format!("\u{feff}{body}")] {
+                assert_eq!(parse_keys(body.as_bytes()).unwrap(), ["a&b", " c"]);
+            }
         }
+    }
+
+    #[test]
+    fn parameters_that_would_be_ignored_are_rejected() {
+        assert!(check_query(Some("bundle=&X-Amz-Expires=60")).is_ok());
+        let error = check_query(Some("bundle&versionId=1")).unwrap_err();
+        assert_eq!(error.code(), "NotImplemented");
     }
 
     #[test]
