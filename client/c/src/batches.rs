@@ -41,6 +41,13 @@ fn copy_items<T: Copy>(items: ArrayPtr<T>, count: usize) -> Result<Vec<T>, CallE
     items.to_vec(count, "items")
 }
 
+fn with_item_index(index: usize, error: CallError) -> CallError {
+    CallError {
+        message: format!("item {index}: {}", error.message),
+        ..error
+    }
+}
+
 fn device_memory_error() -> CallError {
     let message = "batches need host memory: for GPU memory, use tenfour_get_object or \
                    tenfour_put_object";
@@ -90,9 +97,11 @@ extern "C" fn tenfour_get_many(
         let bucket = bucket.to_required_string("bucket")?;
         let batch = batch.require_non_null("batch")?;
         let mut sdk_items = Vec::new();
-        for item in copy_items(items, count)? {
-            let range = parse_range(item.start, item.length, item.last)?;
-            sdk_items.push(GetItem::new(item.key.to_required_string("key")?).with_range(range));
+        for (index, item) in copy_items(items, count)?.into_iter().enumerate() {
+            let add_index = |error| with_item_index(index, error);
+            let key = item.key.to_required_string("key").map_err(add_index)?;
+            let range = parse_range(item.start, item.length, item.last).map_err(add_index)?;
+            sdk_items.push(GetItem::new(key).with_range(range));
         }
         let (destination, memory) = client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
         let ReadDestination::Host(destination) = destination else {
@@ -125,10 +134,12 @@ extern "C" fn tenfour_put_many(
         let bucket = bucket.to_required_string("bucket")?;
         let batch = batch.require_non_null("batch")?;
         let (mut sdk_items, mut borrowed_memory) = (Vec::new(), Vec::new());
-        for item in copy_items(items, count)? {
-            let key = item.key.to_required_string("key")?;
-            let options = item.options.read()?.to_sdk_options()?;
-            let slice = item.data.to_raw_slice(item.size)?;
+        for (index, item) in copy_items(items, count)?.into_iter().enumerate() {
+            let add_index = |error| with_item_index(index, error);
+            let key = item.key.to_required_string("key").map_err(add_index)?;
+            let options = item.options.read().map_err(add_index)?;
+            let options = options.to_sdk_options().map_err(add_index)?;
+            let slice = item.data.to_raw_slice(item.size).map_err(add_index)?;
             let (WriteSource::Host(body), memory) = client.memory.borrow_for_write(slice)? else {
                 return Err(device_memory_error());
             };

@@ -71,14 +71,16 @@ def items_fail_separately(world):
         items = [(key, 2, 5), "missing", (key, -3, None), (key, 10, None), (key, 8, 99)]
         results = client.get_many(BUCKET, items, return_exceptions=True)
         assert results[::2] == [b"234", b"789", b"89"] and [error.code for error in results[1::2]] == ["NoSuchKey", "InvalidRange"], results
-        assert raises(tenfour.NotFound, client.get_many, BUCKET, items).__notes__ == ["key: 'missing'"]
+        assert str(raises(tenfour.NotFound, client.get_many, BUCKET, items)).endswith("(key 'missing')")
+        assert client.get_many(BUCKET, [(key, None, 3), [key, 1, 3]]) == [b"012", b"12"]
         results = client.put_many(BUCKET, {key: b"x", f"{key}/new": np.arange(3)}, only_if_absent=True, return_exceptions=True)
         assert [type(result) for result in results] == [tenfour.PreconditionFailed, tenfour.Stored]
         raises(tenfour.PreconditionFailed, client.put_many, BUCKET, {key: b"x"}, only_if_absent=True)
     raises(TypeError, client.get_many, BUCKET, "one key")
     raises(ValueError, client.get_many, BUCKET, [(key, 0, -1)])
     raises(TypeError, client.put_many, BUCKET, {key: "text"})
-    raises(TypeError, client.put_many, BUCKET, {key: b"x"}, if_match="*")
+    raises(TypeError, client.get_many, BUCKET, [(key, 1)])
+    assert "put_many" in str(raises(TypeError, client.put_many, BUCKET, {key: b"x"}, if_match="*"))
 
 
 @check
@@ -207,6 +209,8 @@ def fsspec_reads_many_files_in_batches(world):
         assert files.cat(list(contents), start=5, end=15) == {path: content[5:15] for path, content in contents.items()}
         assert type(files.cat([missing], on_error="return")[missing]) is FileNotFoundError
         raises(FileNotFoundError, files.cat, [*contents, missing])
+        raises(IsADirectoryError, files.cat, [BUCKET, *contents])
+        raises(IsADirectoryError, files.cat_file, BUCKET)
     ranges = [(start, end) for start in (None, 0, 7, 30, 99, -4, -99) for end in (None, 0, 7, 99, -2)]
     for path, content in contents.items():
         results = files.cat_ranges([path] * len(ranges), *map(list, zip(*ranges)), on_error="raise")

@@ -35,7 +35,7 @@ PAGE_KEYS = 1000
 BATCH_ITEMS_MAX = 1024
 
 T = TypeVar("T")
-Item: TypeAlias = str | tuple[str, int, int | None]
+Item: TypeAlias = str | tuple[str, int | None, int | None]
 """A key, or a key with the ``start`` and ``stop`` of a range."""
 Objects: TypeAlias = "Mapping[str, Buffer | Array] | Iterable[tuple[str, Buffer | Array]]"
 
@@ -504,6 +504,8 @@ class Client:
         A batch is not a transaction: each object is committed by itself. The first failed object's error is raised after its request, and later
         requests are not sent. With ``return_exceptions``, each error takes its object's place instead. The results have no ``version_id``.
         """
+        if unknown_options := options.keys() - PutManyOptions.__annotations__.keys():
+            raise TypeError(f"put_many() got an unexpected keyword argument {min(unknown_options)!r}")
         only_if_absent = options.pop("only_if_absent", False)
         headers = _stored_headers(**options)  # type: ignore[misc, call-arg, unused-ignore]
         pairs = objects.items() if isinstance(objects, Mapping) else objects
@@ -655,11 +657,18 @@ def _to_list(items: Iterable[T]) -> list[T]:
 
 
 def _to_ranges(items: Iterable[Item]) -> list[tuple[str, int, int | None]]:
-    ranges = [(item, 0, None) if isinstance(item, str) else item for item in _to_list(items)]
-    for key, start, stop in ranges:
-        if stop is not None and (start < 0 or stop < 0):
-            raise ValueError(f"invalid range {start}:{stop} of {key!r}: in a batch, only (key, -n, None) may count from the end")
-    return ranges
+    return [(item, 0, None) if isinstance(item, str) else _to_range(item) for item in _to_list(items)]
+
+
+def _to_range(item: tuple[str, int | None, int | None]) -> tuple[str, int, int | None]:
+    try:
+        key, start, stop = item
+    except (TypeError, ValueError):
+        raise TypeError(f"an item must be a key or (key, start, stop), not {item!r}") from None
+    start = start or 0
+    if stop is not None and (start < 0 or stop < 0):
+        raise ValueError(f"invalid range {start}:{stop} of {key!r}: in a batch, only (key, -n, None) may count from the end")
+    return key, start, stop
 
 
 def _batches(items: Iterable[T]) -> Iterator[list[T]]:
@@ -676,8 +685,8 @@ def _raise_first_error(results: list[T], keys: Iterable[str]) -> list[T]:
 
 
 def _with_key(error: Error, key: str) -> Error:
-    """Names the failed item in the error's traceback."""
-    error.add_note(f"key: {key!r}")
+    """Names the failed item in the error's message."""
+    error.args = (f"{error} (key {key!r})",)
     return error
 
 

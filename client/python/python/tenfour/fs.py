@@ -140,6 +140,8 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
         bucket, key = self._split_path(path)
+        if not key:
+            raise IsADirectoryError(path)
         with _file_errors(path):
             return self._read(bucket, key, start or 0, end, None)
 
@@ -158,10 +160,13 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
         if not isinstance(paths, list):
             raise TypeError(f"paths must be a list, not {type(paths).__name__}")
         starts, ends = (offsets if isinstance(offsets, list) else [offsets] * len(paths) for offsets in (starts, ends))
-        results: dict[int, bytes | Error] = {}
+        results: dict[int, bytes | Exception] = {}
         batches: defaultdict[str, dict[int, tuple[str, int, int | None]]] = defaultdict(dict)
         for index, (path, start, end) in enumerate(zip(paths, starts, ends, strict=True)):
             (bucket, key), start = self._split_path(path), start or 0
+            if not key:
+                results[index] = IsADirectoryError(path)
+                continue
             if end is None or min(start, end) >= 0:
                 batches[bucket][index] = (key, start, end)
                 continue
@@ -177,7 +182,7 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
                 results.update(dict.fromkeys(items, error))
         contents: list[bytes | Exception] = []
         for index, path in enumerate(paths):
-            content: bytes | Exception = results[index]
+            content = results[index]
             if isinstance(content, Error):
                 content = b"" if content.code in EMPTY_RANGE_CODES else _to_file_error(path, content)
             if isinstance(content, Exception) and on_error != "return":
