@@ -436,6 +436,7 @@ def two_clusters(stack: contextlib.ExitStack) -> None:
     put(west.s3, "conflict", b"after the failover")
     west.s3.copy_object(Bucket=BUCKET, Key="copy", CopySource={"Bucket": BUCKET, "Key": "while-cut"})
     west.s3.delete_object(Bucket=BUCKET, Key="history")
+    put(west.s3, "wanted/outage")
     assert status_of(west.s3, "copy") is None
     # The way back: east catches up, and then the direction is reversed, twice.
     link.is_cut = False
@@ -445,6 +446,9 @@ def two_clusters(stack: contextlib.ExitStack) -> None:
     west.drain()
     west.s3.delete_bucket_replication(Bucket=BUCKET)
     replicate(east.s3, "west", Filter={"Prefix": "wanted/"})
+    east.drain()
+    east.s3.put_object_legal_hold(Bucket=BUCKET, Key="wanted/outage", LegalHold={"Status": "ON"})
+    east.drain()
     restored_queue_is_sent_once(east, link)
     assert_same(east.s3, west.s3, True)
     assert east.s3.get_object(Bucket=BUCKET, Key="conflict")["Body"].read() == b"after the failover"

@@ -139,6 +139,9 @@ impl ReplicationConfig {
         Scan {
             id: self.scan_id,
             filters: enabled(&self.rules).map(to_filter).collect(),
+            // Otherwise, reversing the direction would bring back the versions that were deleted at
+            // the first site.
+            includes_replicas: self.is_resync,
         }
     }
 

@@ -6,7 +6,7 @@
 
 pub(super) use super::replication_queue::{list_backlogs, list_tasks};
 
-use super::replication_hooks::{enqueue, is_tracked};
+use super::replication_hooks::{enqueue, is_replica, is_tracked};
 use super::replication_queue::{self as queue, TaskId};
 use super::versions::{self, FoundVersion};
 use super::{IndexTxn, check_bucket_and_key, list_versions, malformed, reject};
@@ -189,8 +189,7 @@ fn scan_batch(
                 mut row,
                 is_current,
             }) = versions::find(txn.table, (bucket, &key), version)?
-            && ReplicationStatus::from_headers(&row.manifest.headers)
-                != Some(ReplicationStatus::Replica)
+            && (scan.includes_replicas || !is_replica(&row.manifest))
         {
             enqueue(txn, (bucket, &key), &mut row, now_ms)?;
             row.put(txn.table, row.row_key((bucket, &key), is_current))?;

@@ -29,7 +29,10 @@ pub(super) fn on_attributes_changed(
     object: (BucketId, &ObjectKey),
     row: &mut VersionRow,
 ) -> Result<(), TableError> {
-    if !is_tracked(&row.manifest) {
+    // After a failover, a replicated bucket has replicas. Every configuration starts with a scan.
+    let is_replicated = is_tracked(&row.manifest)
+        || (is_replica(&row.manifest) && queue::load_backlog(txn.table, object.0)?.scan_id != 0);
+    if !is_replicated {
         return Ok(());
     }
     let now_ms = change_time_ms(txn, row)?;
@@ -70,6 +73,10 @@ pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
 pub(super) fn is_tracked(manifest: &Manifest) -> bool {
     ReplicationStatus::from_headers(&manifest.headers)
         .is_some_and(|status| status != ReplicationStatus::Replica)
+}
+
+pub(super) fn is_replica(manifest: &Manifest) -> bool {
+    ReplicationStatus::from_headers(&manifest.headers) == Some(ReplicationStatus::Replica)
 }
 
 /// Makes a version pending under a new revision. An existing task keeps its queue time and its

@@ -327,6 +327,7 @@ fn scan_queues_selected_versions_oldest_first_within_a_key() {
         scan: Scan {
             id: 7,
             filters: vec![filter],
+            includes_replicas: false,
         },
         now_ms: 5000,
     };
@@ -341,6 +342,31 @@ fn scan_queues_selected_versions_oldest_first_within_a_key() {
     assert_eq!(first_task.version, older_version);
     complete(&mut replica, &first_task, "remote-1");
     assert_eq!(pending_tasks(&replica)[0].version, newer_version);
+}
+
+#[test]
+fn replica_in_a_replicated_bucket_is_queued_by_a_change_or_a_resync() {
+    let mut replica = Replica::new();
+    for name in ["changed", "unchanged"] {
+        put(&mut replica, name, Some(ReplicationStatus::Replica));
+    }
+    let run_scan = |replica: &mut Replica, id, includes_replicas| {
+        let filter = Filter {
+            includes_existing: true,
+            ..Filter::default()
+        };
+        let scan = Scan {
+            id,
+            filters: vec![filter],
+            includes_replicas,
+        };
+        change_queue(replica, QueueChange::Scan { scan, now_ms: 5000 }).unwrap();
+        pending_and_failed_counts(replica)
+    };
+    assert_eq!(run_scan(&mut replica, 1, false), (0, 0));
+    set_legal_hold(&mut replica, "changed");
+    assert_eq!(status(&replica, "changed"), Some(Pending));
+    assert_eq!(run_scan(&mut replica, 2, true), (2, 0));
 }
 
 #[test]

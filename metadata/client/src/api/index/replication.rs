@@ -18,7 +18,8 @@ pub enum ReplicationStatus {
     Completed,
     /// The version stays in the list of failures until it is retried or deleted.
     Failed,
-    /// The version was received from another cluster, and is never replicated further.
+    /// The version was received from another cluster. If the bucket is replicated later, only a
+    /// resync or a change of the version's attributes queues it.
     Replica,
 }
 
@@ -85,6 +86,8 @@ pub struct Scan {
     pub id: u64,
     /// Highest priority first.
     pub filters: Vec<Filter>,
+    /// Whether to queue versions that were received from another cluster.
+    pub includes_replicas: bool,
 }
 
 /// A change to a bucket's queue. Gateways send it without a lease; repeating it is harmless.
