@@ -372,6 +372,21 @@ def resync_keeps_the_current_version(source: Cluster, store: Any) -> None:
     assert (status_of(source.s3, "order/expired", VersionId=oldest_version), status_of(source.s3, "order/expired")) == ("FAILED", "COMPLETED")
 
 
+def imported_versions_are_not_sent_back(source: Cluster, store: Any) -> None:
+    """The way back from another store, which has meanwhile expired the oldest version."""
+    key = {"Bucket": "back", "Key": "k"}
+    for s3 in (store, source.s3):
+        s3.create_bucket(Bucket="back")
+        s3.put_bucket_versioning(Bucket="back", VersioningConfiguration={"Status": "Enabled"})
+    ids = [store.put_object(**key, Body=body)["VersionId"] for body in (b"1", b"2", b"3")]
+    source.json("import start --from west/back --bucket back")
+    wait_for("the import", lambda: source.attempt("import finish --bucket back").returncode == 0)
+    store.delete_object(**key, VersionId=ids[0])
+    replicate(source.s3, "west", "back", Destination={"Bucket": "arn:aws:s3:::back"})
+    wait_for("the imported versions", lambda: source.s3.head_object(**key).get("ReplicationStatus") == "COMPLETED")
+    assert [entry["VersionId"] for entry in store.list_object_versions(Bucket="back")["Versions"]] == [ids[2], ids[1]]
+
+
 def check_rights(east: Cluster, west: Cluster) -> None:
     user = east.json("admin user add tenant")
     tenant = connect("s3", east.endpoint, (user["access_key"], user["secret_key"]))
@@ -497,6 +512,7 @@ def into_minio(stack: contextlib.ExitStack, endpoint: str, keys: tuple[str, str]
 
     retry_adopts_no_other_version(east, link, store)
     resync_keeps_the_current_version(east, store)
+    imported_versions_are_not_sent_back(east, store)
 
 
 with contextlib.ExitStack() as clusters:

@@ -82,6 +82,22 @@ impl Source {
         self.host().get(self, &task.key, version, range).await
     }
 
+    /// Whether `key` has a version or delete marker with the id that clients see as `id`.
+    pub(super) async fn has_version(&self, key: &ObjectKey, id: &str) -> Result<bool, Failure> {
+        let Ok(version) = id.parse::<VersionRef>() else {
+            return Ok(false);
+        };
+        match self
+            .host()
+            .get(self, key, Some(version), ReadRange::Head)
+            .await
+        {
+            Ok(_) | Err(ReadError::DeleteMarker { .. }) => Ok(true),
+            Err(ReadError::NoSuchKey | ReadError::NoSuchVersion) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Opens `size` bytes at `offset` as plaintext. Hold the permit while reading.
     pub(super) async fn read(
         &self,

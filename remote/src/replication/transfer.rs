@@ -86,8 +86,10 @@ impl Transfer<'_> {
         }
         let known_id = if self.target.keeps_identity() {
             Some(self.id_at_tenfour(&original).await?)
+        } else if let Some(id) = &self.view.replica_id {
+            Some(id.clone())
         } else {
-            self.view.replica_id.clone()
+            self.id_at_import_source(&original).await?
         };
         if let Some(id) = &known_id
             && self.update_existing(id, &original).await?
@@ -97,7 +99,12 @@ impl Transfer<'_> {
         Claim::check_available(self.source, task)?;
         let mut previous_id = None;
         if !self.target.keeps_identity() {
-            if self.has_newer_replica().await? {
+            let newest_version = self.target.newest_version(self.key()).await?;
+            if self.has_newer_replica().await?
+                || self
+                    .is_newer_import(newest_version.as_ref(), &original)
+                    .await?
+            {
                 return match original {
                     // Below a newer version, a marker changes nothing that a read returns.
                     Original::Marker { .. } => Ok(None),
@@ -108,7 +115,6 @@ impl Transfer<'_> {
                     )),
                 };
             }
-            let newest_version = self.target.newest_version(self.key()).await?;
             if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
                 && attempt.previous_id.as_ref() != Some(&newest.version_id)
                 && self.is_replica(newest, &original).await?
@@ -164,19 +170,51 @@ impl Transfer<'_> {
     /// this one was imported. But `null` may be another version, which only its position tells apart.
     async fn id_at_tenfour(&self, original: &Original) -> Result<String, Failure> {
         let id = self.view.task.version;
-        if !id.is_null() {
-            return Ok(id.to_string());
+        Ok(if self.has_unambiguous_id(original).await? {
+            id.to_string()
+        } else {
+            id.to_marker()
+        })
+    }
+
+    /// Returns the id that this version has at the destination if it was imported from there.
+    async fn id_at_import_source(&self, original: &Original) -> Result<Option<String>, Failure> {
+        let id = self.view.task.version;
+        let has_id = id.foreign.is_some() && self.has_unambiguous_id(original).await?;
+        Ok(has_id.then(|| id.to_string()))
+    }
+
+    /// Whether the version's plain id cannot name another version at the destination.
+    async fn has_unambiguous_id(&self, original: &Original) -> Result<bool, Failure> {
+        if !self.view.task.version.is_null() {
+            return Ok(true);
         }
-        match (
-            self.target.look_up(self.key(), NULL_VERSION_ID).await?,
-            original,
-        ) {
-            (Lookup::Object(response), Original::Object { manifest, .. })
-                if ObjectHead::parse(&response)?.etag == Some(manifest.etag) =>
-            {
-                Ok(id.to_string())
+        let lookup = self.target.look_up(self.key(), NULL_VERSION_ID).await?;
+        Ok(match (lookup, original) {
+            (Lookup::Object(response), Original::Object { manifest, .. }) => {
+                ObjectHead::parse(&response)?.etag == Some(manifest.etag)
             }
-            _ => Ok(id.to_marker()),
+            _ => false,
+        })
+    }
+
+    /// Whether this version and the destination's newest were both imported from there, and this one
+    /// is older. The queue does not know that id until the newer version's own task has run.
+    async fn is_newer_import(
+        &self,
+        newest_version: Option<&ListedVersion>,
+        original: &Original,
+    ) -> Result<bool, Failure> {
+        let task = &self.view.task;
+        let modified_ms = match original {
+            Original::Marker { modified_ms } => *modified_ms,
+            Original::Object { manifest, .. } => manifest.modified_ms,
+        };
+        match newest_version {
+            Some(newest) if task.version.foreign.is_some() && newest.modified_ms >= modified_ms => {
+                self.source.has_version(&task.key, &newest.version_id).await
+            }
+            _ => Ok(false),
         }
     }
 
