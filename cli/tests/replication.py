@@ -500,8 +500,9 @@ def into_minio(stack: contextlib.ExitStack, endpoint: str, keys: tuple[str, str]
     put(east.s3, "encrypted", ServerSideEncryption="AES256")
     # MinIO would store this as a new version of "history".
     put(east.s3, "/history")
+    put(east.s3, "directory__XLDIR__")
     east.drain()
-    assert status_of(east.s3, "/history") == "FAILED"
+    assert status_of(east.s3, "/history") == status_of(east.s3, "directory__XLDIR__") == "FAILED"
     assert status_of(east.s3, "encrypted") == "FAILED" and store.list_objects_v2(Bucket=BUCKET, Prefix="encrypted")["KeyCount"] == 0
 
     # MinIO assigns no version ids to directory markers.

@@ -21,8 +21,7 @@ pub(super) struct Target {
     pub(super) destination: Destination,
     /// Set if the bucket is in a tenfour cluster.
     fingerprint: Option<String>,
-    /// Whether the store would write `/a` as `a`, as MinIO does without reporting an error.
-    pub(super) strips_leading_slashes: bool,
+    is_minio: bool,
 }
 
 /// The result of looking up a version at the destination.
@@ -46,7 +45,7 @@ impl Target {
             client,
             destination: destination.clone(),
             fingerprint: header(FINGERPRINT_HEADER).map(str::to_owned),
-            strips_leading_slashes: header("server").is_some_and(|name| name.starts_with("MinIO")),
+            is_minio: header("server").is_some_and(|name| name.starts_with("MinIO")),
         })
     }
 
@@ -55,6 +54,11 @@ impl Target {
         require_versioning(&self.client, &self.destination.bucket)
             .await
             .map(drop)
+    }
+
+    /// Whether the store would write `key` under another name, without reporting an error.
+    pub(super) fn renames_key(&self, key: &str) -> bool {
+        self.is_minio && (key.starts_with('/') || key.ends_with("__XLDIR__"))
     }
 
     /// Whether replicas keep their version id, time and ETag.

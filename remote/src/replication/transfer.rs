@@ -79,9 +79,9 @@ impl Transfer<'_> {
     /// Returns the replica's version id.
     async fn replicate(&self) -> Result<Option<String>, Failure> {
         let (task, original) = (&self.view.task, self.read_original().await?);
-        if self.target.strips_leading_slashes && self.key().starts_with('/') {
+        if self.target.renames_key(self.key()) {
             return Err(Failure::Permanent(
-                "the destination cannot store a key that starts with a slash".to_owned(),
+                "the destination would store the version under a different key".to_owned(),
             ));
         }
         let known_id = if self.target.keeps_identity() {
