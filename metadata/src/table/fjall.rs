@@ -132,17 +132,9 @@ impl FjallStore {
         tenfour_metadata_client::dir::create(dir)?;
         let newest_generation_number = generations::list(dir)?.into_iter().max().unwrap_or(0);
         let new_generation = Generation::open(dir, newest_generation_number + 1)?;
-        let load_result = new_generation.load_snapshot(snapshot).and_then(|summary| {
-            generations::set_current(dir, new_generation.number)?;
-            Ok(summary)
-        });
-        new_generation
-            .is_obsolete
-            .store(load_result.is_err(), Ordering::Release);
-        if load_result.is_ok() {
-            generations::remove_all_except(dir, Some(new_generation.number))?;
-        }
-        load_result
+        let summary = new_generation.load_and_make_current(dir, snapshot)?;
+        generations::remove_all_except(dir, Some(new_generation.number))?;
+        Ok(summary)
     }
 
     /// Returns a description of the damage, if any has been detected.
@@ -271,22 +263,19 @@ impl Store for FjallStore {
         let _write_guard = self.write_lock.lock();
         let old_generation = self.current_generation.load_full();
         let generation_number = old_generation.number + 1;
+        // An earlier install may have failed after it replaced `CURRENT`, which must never name a
+        // generation that is being removed or loaded.
+        if generations::read_current(&self.dir).ok().flatten() != Some(old_generation.number) {
+            generations::set_current(&self.dir, old_generation.number)?;
+        }
         // Remove what a failed earlier install left in this generation. Older generations may still
         // have readers, and are removed once those finish.
         generations::remove(&self.dir, generation_number)?;
         let new_generation = Generation::open(&self.dir, generation_number)?;
-        let load_result = new_generation.load_snapshot(snapshot).and_then(|summary| {
-            generations::set_current(&self.dir, generation_number)?;
-            Ok(summary)
-        });
-        match &load_result {
-            Ok(_) => {
-                self.current_generation.store(Arc::new(new_generation));
-                old_generation.is_obsolete.store(true, Ordering::Release);
-            }
-            Err(_) => new_generation.is_obsolete.store(true, Ordering::Release),
-        }
-        load_result
+        let summary = new_generation.load_and_make_current(&self.dir, snapshot)?;
+        self.current_generation.store(Arc::new(new_generation));
+        old_generation.is_obsolete.store(true, Ordering::Release);
+        Ok(summary)
     }
 }
 
@@ -316,6 +305,20 @@ impl Generation {
                 "fjall panicked while opening the database".to_owned(),
             ))
         })
+    }
+
+    /// Loads a snapshot, and points `CURRENT` at this generation. If only the second step fails,
+    /// the generation stays on disk, because `CURRENT` may already name it.
+    fn load_and_make_current(
+        &self,
+        dir: &Path,
+        snapshot: &mut dyn Read,
+    ) -> Result<SnapshotSummary, TableError> {
+        let summary = self
+            .load_snapshot(snapshot)
+            .inspect_err(|_| self.is_obsolete.store(true, Ordering::Release))?;
+        generations::set_current(dir, self.number)?;
+        Ok(summary)
     }
 
     fn open_and_verify(dir: &Path, generation_number: u64) -> Result<Self, TableError> {
