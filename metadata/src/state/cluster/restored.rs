@@ -80,7 +80,7 @@ pub fn prepare_restored_state(
     locations::reset(&mut txn);
     let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_GAP;
     txn.counters.lease = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND));
-    txn.counters.bucket += ID_GAP;
+    txn.counters.bucket = skip_ahead(txn.counters.bucket);
     txn.counters.closing_round = skip_ahead(txn.counters.closing_round);
     txn.counters.config.0 = skip_ahead(txn.counters.config.0);
     txn.bump_config_version()?;
