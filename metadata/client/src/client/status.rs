@@ -92,9 +92,15 @@ impl MetadataStatus {
                 .filter(move |group_status| group_status.group == group)
                 .map(|group_status| (replica.replica, group_status))
         });
+        // A higher term alone does not depose a leader: an isolated candidate has one too.
+        let newest_leader_term = group_statuses
+            .clone()
+            .filter_map(|(_, group_status)| group_status.leader.map(|_| group_status.term))
+            .max();
         group_statuses.max_by_key(|(replica, group_status)| {
             (
-                group_status.leader == Some(*replica),
+                group_status.leader == Some(*replica)
+                    && Some(group_status.term) == newest_leader_term,
                 group_status.term,
                 group_status.applied_index,
             )
@@ -156,6 +162,36 @@ impl MetadataStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn leader_is_deposed_by_a_newer_leader_but_not_by_a_candidate() {
+        let replica_entry = |replica: u64, leader: Option<u64>, term: u64| {
+            let groups = vec![GroupStatus {
+                group: MetaGroupId(1),
+                leader,
+                term,
+                voters: vec![1, 2, 3],
+                learners: Vec::new(),
+                last_log_index: 9,
+                applied_index: 9,
+                purged_index: 0,
+            }];
+            (
+                ([127, 0, 0, 1], 1).into(),
+                ReplicaStatus { replica, groups },
+            )
+        };
+        for (leader_in_term_2, expected_leader) in [(Some(3), None), (None, Some(1))] {
+            let status = MetadataStatus {
+                replicas: vec![
+                    replica_entry(1, Some(1), 1),
+                    replica_entry(2, leader_in_term_2, 2),
+                ],
+                unreachable: Vec::new(),
+            };
+            assert_eq!(status.leader(MetaGroupId(1)), expected_leader);
+        }
+    }
 
     #[test]
     fn lagging_voter_does_not_count_towards_quorum() {
