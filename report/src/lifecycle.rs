@@ -15,13 +15,17 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct LifecycleProgress {
     scans: Vec<LifecycleScanProgress>,
+    /// Includes the groups that did not respond or have not started a scan.
+    group_count: usize,
 }
 
 impl LifecycleProgress {
     /// Queries all metadata groups, and skips those that fail or time out. The result is empty
     /// during an upgrade from a release without lifecycle rules.
     pub async fn fetch(metadata: &Metadata) -> Self {
-        let queries = metadata.index_groups().into_iter().map(async |group| {
+        let groups = metadata.index_groups();
+        let group_count = groups.len();
+        let queries = groups.into_iter().map(async |group| {
             let response =
                 timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
             match response.ok()?.ok()?.response {
@@ -33,6 +37,7 @@ impl LifecycleProgress {
         });
         Self {
             scans: join_all(queries).await.into_iter().flatten().collect(),
+            group_count,
         }
     }
 
@@ -64,7 +69,7 @@ impl LifecycleProgress {
     /// `format_date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, format_date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = format_date(self.midnight_ms()?);
-        let (done_group_count, total_group_count) = (self.finished_group_count(), self.scans.len());
+        let (done_group_count, total_group_count) = (self.finished_group_count(), self.group_count);
         let progress = if done_group_count == total_group_count {
             "done".to_owned()
         } else {
@@ -80,7 +85,7 @@ impl LifecycleProgress {
 
     pub fn as_json(&self) -> Value {
         json!(self.midnight_ms().map(|midnight_ms| json!({
-            "midnight_ms": midnight_ms, "groups": self.scans.len(), "groups_done": self.finished_group_count(),
+            "midnight_ms": midnight_ms, "groups": self.group_count, "groups_done": self.finished_group_count(),
             "rows": self.sum_latest_scan(|group_scan| group_scan.rows), "removed": self.sum_latest_scan(|group_scan| group_scan.removed),
         })))
     }
@@ -104,6 +109,7 @@ mod tests {
         let render = |scans: &[LifecycleScanProgress]| {
             LifecycleProgress {
                 scans: scans.to_vec(),
+                group_count: scans.len(),
             }
             .to_text(format_date)
         };
@@ -123,5 +129,11 @@ mod tests {
         let line =
             render(&[scan(day_ms, true, 7, 0)]).expect("a finished scan should have a status line");
         assert!(line.contains("day 1: done, 7 "), "{line}");
+        let one_group_unresponsive = LifecycleProgress {
+            scans: vec![scan(day_ms, true, 7, 0)],
+            group_count: 2,
+        };
+        let line = one_group_unresponsive.to_text(format_date).unwrap();
+        assert!(line.contains("day 1: 1 of 2 groups done"), "{line}");
     }
 }
