@@ -31,6 +31,8 @@ const OUTSTANDING_READS_MAX: i32 = 16;
 struct QueuePairState {
     raw: RawQueuePair,
     phase: Phase,
+    /// Set if the device failed to destroy the queue pair.
+    is_leaked: bool,
 }
 
 // SAFETY: libibverbs is thread-safe.
@@ -86,6 +88,7 @@ impl InitiatorQueuePair {
         let qp_state = RwLock::new(QueuePairState {
             raw,
             phase: Phase::Reset,
+            is_leaked: false,
         });
         Ok(Self {
             qp_state,
@@ -218,7 +221,7 @@ impl InitiatorQueuePair {
         // queue pair is reset.
         let mut qp_state = self.qp_state.write();
         if qp_state.phase != Phase::InUse {
-            return true;
+            return !qp_state.is_leaked;
         }
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
@@ -249,6 +252,7 @@ fn destroy_queue_pair(qp_state: &mut QueuePairState) -> bool {
     // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
     let result = check(unsafe { ibv_destroy_qp(qp_state.raw.pair.as_ptr()) });
     qp_state.phase = Phase::Destroyed;
+    qp_state.is_leaked = result.is_err();
     result
         .inspect_err(
             |error| tracing::error!(%error, "failed to destroy an RDMA DC initiator queue pair"),

@@ -23,6 +23,7 @@ use rdma_sys::{
 use std::io;
 use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of outstanding operations.
 pub(super) const SENDS_MAX: u32 = 16;
@@ -41,6 +42,8 @@ unsafe impl Sync for Handle {}
 
 pub(super) struct ManualQueuePair {
     handle: RwLock<Option<Handle>>,
+    /// Set if the device failed to destroy the queue pair. Accessed under the write lock.
+    is_leaked: AtomicBool,
     number: u32,
 }
 
@@ -68,6 +71,7 @@ impl ManualQueuePair {
         let qp_number = unsafe { (*qp.as_ptr()).qp_num };
         let queue_pair = Self {
             handle: RwLock::new(Some(Handle(qp))),
+            is_leaked: AtomicBool::new(false),
             number: qp_number,
         };
         // SAFETY: a plain struct of integers, for which all zeros is valid.
@@ -192,10 +196,11 @@ impl ManualQueuePair {
         // queue pair is destroyed.
         let mut handle_guard = self.handle.write();
         let Some(handle) = handle_guard.take() else {
-            return true;
+            return !self.is_leaked.load(Ordering::Relaxed);
         };
         // SAFETY: a live queue pair, destroyed only here.
         let result = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
+        self.is_leaked.store(result.is_err(), Ordering::Relaxed);
         result
             .inspect_err(|error| tracing::error!(%error, "failed to destroy the RDMA queue pair of a client connection"))
             .is_ok()
