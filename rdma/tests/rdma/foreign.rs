@@ -375,6 +375,11 @@ mod verbs {
                 server_pair.expose_for_write(foreign_buffer),
                 Err(ForeignError::OtherDomain)
             ));
+            let adopted_buffer = server.pool().adopt_bytes(Box::from([0_u8; 10]));
+            assert!(matches!(
+                server_pair.expose_for_write(adopted_buffer),
+                Err(ForeignError::OtherDomain)
+            ));
             let short_buffer = server.pool().try_lease(10).unwrap();
             let result = server_pair
                 .post_read(short_buffer, 11, remote_address)

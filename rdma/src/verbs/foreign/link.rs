@@ -186,11 +186,11 @@ impl Link {
         let (offset, is_valid_pool_range) = match &memory {
             OperationMemory::Buffer(buffer) => (
                 buffer.pool_offset(),
-                self.shared.pool.owns(buffer) && bytes <= buffer.len(),
+                self.shared.pool.owns(buffer) && !buffer.is_host() && bytes <= buffer.len(),
             ),
             OperationMemory::Frozen(frozen) => (
                 frozen.pool_offset(),
-                self.shared.pool.owns_frozen(frozen) && bytes <= frozen.len(),
+                self.shared.pool.owns_frozen(frozen) && !frozen.is_host() && bytes <= frozen.len(),
             ),
         };
         // The pool is registered only in the shared protection domain, so a link with a private

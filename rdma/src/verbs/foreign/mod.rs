@@ -449,7 +449,7 @@ impl ForeignPair {
     /// dropped. The queue pair must allow remote writes.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
-        if !self.link().pool().owns(&memory) {
+        if memory.is_host() || !self.link().pool().owns(&memory) {
             return Err(ForeignError::OtherDomain);
         }
         self.expose(memory, offset, bytes, Access::RemoteWrite)
@@ -459,7 +459,7 @@ impl ForeignPair {
     /// dropped. The queue pair must allow remote reads and writes.
     pub fn expose_for_read(&self, memory: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
-        if !self.link().pool().owns_frozen(&memory) {
+        if memory.is_host() || !self.link().pool().owns_frozen(&memory) {
             return Err(ForeignError::OtherDomain);
         }
         self.expose(memory, offset, bytes, Access::RemoteRead)
