@@ -407,6 +407,9 @@ def a_policy_can_be_tried(w):
         matched = [result["MatchedStatements"] for result in answer["EvaluationResults"]]
         own = [{"SourcePolicyId": "p", "SourcePolicyType": "user"}]
         assert matched == [own, own, [], []], matched
+        group_arn = root.create_group(GroupName=made)["Group"]["Arn"]
+        expect_error("InvalidInput", lambda: root.simulate_principal_policy(PolicySourceArn=group_arn, ActionNames=["s3:GetObject"]))
+        root.delete_group(GroupName=made)
         root.attach_user_policy(UserName=made, PolicyArn=READ_ONLY)
         answer = root.simulate_principal_policy(PolicySourceArn=arn, ActionNames=["s3:ListBucket"])
         matched = answer["EvaluationResults"][0]["MatchedStatements"]

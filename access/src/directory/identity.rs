@@ -126,7 +126,9 @@ impl Directory {
             }
             PolicyHolder::Group(name) => {
                 self.group(name)?;
-                None
+                return Err(IamError::InvalidInput(
+                    "A group is not a principal. Specify a user or a role.".to_owned(),
+                ));
             }
         };
         identity.ok_or_else(|| {

@@ -73,6 +73,8 @@ pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
     let name = arn.rsplit('/').next().unwrap_or_default();
     if arn.contains(":user/") {
         PolicyHolder::User(name)
+    } else if arn.contains(":group/") {
+        PolicyHolder::Group(name)
     } else {
         PolicyHolder::Role(name)
     }
@@ -216,9 +218,8 @@ impl<'a> CallContext<'a> {
                 .map(user_arn_and_tags),
             ResourceKind::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
                 PolicyHolder::User(name) => directory.user(name).ok().map(user_arn_and_tags),
-                PolicyHolder::Role(name) | PolicyHolder::Group(name) => {
-                    directory.role(name).ok().map(role_arn_and_tags)
-                }
+                PolicyHolder::Role(name) => directory.role(name).ok().map(role_arn_and_tags),
+                PolicyHolder::Group(_) => None,
             },
             ResourceKind::Policy => {
                 let policy = directory
