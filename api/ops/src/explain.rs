@@ -6,7 +6,7 @@ use crate::transfer::{AccessError, Authorize as _};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use tenfour_access::{ApplicablePolicies, Context, Request, decide};
+use tenfour_access::{ApplicablePolicies, Request, decide};
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::{Attributes, BucketName};
 use thiserror::Error;
@@ -69,9 +69,6 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         .try_for_each(|(key, _)| validate_condition_key(key))?;
     let user = find_enabled_access_key(config, &query.user)?;
     let requester = Requester::new(&user.access_key, &user.secret_key);
-    if !query.action.to_ascii_lowercase().starts_with("s3:") {
-        return explain_without_bucket(config, &requester, query);
-    }
     let (source_ip_values, condition_values): (Vec<_>, Vec<_>) = query
         .context
         .iter()
@@ -85,6 +82,10 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     };
     let request_context = RequestContext::new(Some(source_ip), "explain");
     let requester = requester.with_request_context(Some(&request_context));
+    if !query.action.to_ascii_lowercase().starts_with("s3:") {
+        let requester = requester.with_condition_keys(condition_values);
+        return explain_without_bucket(config, &requester, query);
+    }
     let result = match query
         .resource
         .strip_prefix("arn:aws:s3:::")
@@ -110,6 +111,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
                 .map(drop)
         }
         None => requester
+            .with_condition_keys(condition_values)
             .authorize(config, &query.action, &query.resource)
             .map(drop),
     };
@@ -156,11 +158,7 @@ fn explain_without_bucket(
             query.user
         ))
     })?;
-    let mut context = Context::default();
-    query
-        .context
-        .iter()
-        .for_each(|(key, value)| context.add(key, value.clone()));
+    let context = requester.condition_context(config, &identity);
     let policies = ApplicablePolicies {
         identity: &identity.policies,
         boundary: identity.boundary.as_deref(),

@@ -408,7 +408,7 @@ impl Requester {
 
     /// Builds the condition keys that do not depend on the action. Keys that describe the principal
     /// are added later, during policy evaluation.
-    fn condition_context(&self, config: &Config, identity: &Identity) -> Context {
+    pub(crate) fn condition_context(&self, config: &Config, identity: &Identity) -> Context {
         let mut context = base_context();
         if let Some(session) = &self.session {
             session
