@@ -151,9 +151,10 @@ impl AwsKms {
             region: &self.region,
             service: "kms",
         };
+        let path = format!("{}/", url.path().trim_end_matches('/'));
         let request = CanonicalRequest {
             method: "POST",
-            path: "/",
+            path: &path,
             query: "",
             headers: &signed_headers,
             payload_hash: &sha256_hex(body.as_bytes()),
