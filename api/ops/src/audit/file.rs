@@ -59,7 +59,11 @@ impl LogFile {
         match write_result {
             Ok(()) => open_file.len += lines.len() as u64,
             // Truncate away any partially written line, because it would corrupt the next line.
-            Err(_) => open_file.file.set_len(open_file.len)?,
+            Err(_) => {
+                if open_file.file.set_len(open_file.len).is_err() {
+                    return write_result;
+                }
+            }
         }
         self.open_file = Some(open_file);
         write_result
