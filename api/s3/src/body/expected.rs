@@ -193,7 +193,7 @@ fn parse_content_md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection>
 
 /// Returns the headers that carry a checksum, with the `x-amz-checksum-` prefix removed from their
 /// names.
-fn checksum_headers(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
+pub(crate) fn checksum_headers(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
     let prefixed_headers = headers.iter().filter_map(|(name, value)| {
         Some((name.as_str().strip_prefix(CHECKSUM_HEADER_PREFIX)?, value))
     });

@@ -3,6 +3,7 @@
 
 use super::operations::{Operations, access_request};
 use super::translate;
+use crate::body::expected::checksum_headers;
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use hyper::HeaderMap;
 use s3s::dto::{
@@ -213,7 +214,8 @@ pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     let trailer = headers
         .get("x-amz-trailer")
         .and_then(|value| value.to_str().ok());
-    if headers.keys().any(|name| is_checksum_header(name.as_str()))
+    if headers.contains_key("content-md5")
+        || checksum_headers(headers).next().is_some()
         || trailer.is_some_and(is_checksum_header)
     {
         return Ok(());
@@ -318,6 +320,22 @@ fn parse_object_lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejec
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn object_lock_requires_a_header_that_carries_a_checksum() {
+        for (name, value, is_accepted) in [
+            ("content-md5", "1B2M2Y8AsgTpgAmY7PhCfg==", true),
+            ("x-amz-checksum-crc32", "AAAAAA==", true),
+            ("x-amz-trailer", "x-amz-checksum-crc32", true),
+            ("x-amz-checksum-crc32", "", false),
+            ("x-amz-checksum-algorithm", "CRC32", false),
+            ("x-amz-checksum-type", "FULL_OBJECT", false),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, hyper::header::HeaderValue::from_static(value));
+            assert_eq!(require_checksum(&headers).is_ok(), is_accepted, "{name}");
+        }
+    }
 
     fn parse_default_retention(
         days: Option<i32>,
