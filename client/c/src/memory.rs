@@ -203,8 +203,11 @@ fn find_buffer(
     slice: RawSlice,
 ) -> Option<(&Region, usize)> {
     let (start, end) = address_range(slice);
-    let (bounds, buffer) = regions.range(..=(start, usize::MAX)).next_back()?;
-    (end <= bounds.1).then_some((&buffer.region, start - bounds.0))
+    // Buffers may overlap, so the nearest one need not be the one that contains the slice.
+    let (bounds, buffer) = regions
+        .range(..=(start, usize::MAX))
+        .rfind(|(bounds, _)| end <= bounds.1)?;
+    Some((&buffer.region, start - bounds.0))
 }
 
 impl MemoryTracker {
