@@ -203,6 +203,7 @@ impl DeliveryTask {
             };
             let live_gateways = status
                 .gateways()
+                .filter(|(_, name)| !name.ends_with(super::COMMAND_GATEWAY_SUFFIX))
                 .map(|(lease, _)| lease)
                 .filter(is_alive)
                 .collect();
