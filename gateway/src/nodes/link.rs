@@ -361,12 +361,15 @@ impl Link {
         if std::mem::replace(&mut self.state.lock().is_probing, true) {
             return;
         }
-        // If the probe cannot be sent, the node is already known to be unresponsive.
-        let _ = self.send_request(RequestKind::Node, Waiter::Probe, |request_id| {
+        let result = self.send_request(RequestKind::Node, Waiter::Probe, |request_id| {
             ToNode::Status {
                 request: request_id,
             }
         });
+        if result.is_err() {
+            // No response will clear the flag.
+            self.state.lock().is_probing = false;
+        }
     }
 
     fn send_request(
