@@ -163,14 +163,15 @@ pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 /// `ListEntitiesForPolicy`: lists the users, groups and roles that use a policy.
 pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (ctx.directory, requested_policy(ctx)?.arn());
-    let filter_by_boundary = ctx.get("PolicyUsageFilter") == Some("PermissionsBoundary");
+    let usage_filter = ctx.get("PolicyUsageFilter");
     let is_requested = |kind: &str| ctx.get("EntityFilter").is_none_or(|filter| filter == kind);
     let uses_policy = |attached_arns: &std::collections::BTreeSet<String>,
                        boundary_arn: Option<&String>| {
-        if filter_by_boundary {
-            boundary_arn == Some(&arn)
-        } else {
-            attached_arns.contains(&arn)
+        let (is_attached, is_boundary) = (attached_arns.contains(&arn), boundary_arn == Some(&arn));
+        match usage_filter {
+            Some("PermissionsBoundary") => is_boundary,
+            Some(_) => is_attached,
+            None => is_attached || is_boundary,
         }
     };
     let render_entity = |kind: &str, entity: &Entity| {
