@@ -242,7 +242,7 @@ mod tests {
         assert!(!Pattern::new(7_777_778, 3_000_001).matches(0, &bytes));
         assert!(!pattern.matches(1, &bytes));
         assert!(
-            !pattern.matches(1, &bytes[..]),
+            !Pattern::new(7_777_777, 3_000_000).matches(0, &bytes),
             "data that extends past the pattern's end must not match"
         );
         let mut corrupted_bytes = bytes.to_vec();
