@@ -164,7 +164,12 @@ impl TokenClient {
         let transferred_bytes = parse_bytes_transferred(&headers)?;
         let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), queue_pair.next_arrival()).await;
         let completion = wait_result.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
-        if transferred_bytes != requested_bytes || completion.value != cookie {
+        if completion.value != cookie {
+            return Err(TokenCallError::Malformed(
+                "the RDMA write carries the wrong cookie".to_owned(),
+            ));
+        }
+        if transferred_bytes != requested_bytes {
             return Err(TokenCallError::Length {
                 moved: transferred_bytes,
                 wanted: requested_bytes,
