@@ -314,6 +314,10 @@ impl SharedConfig {
     /// Finds a host by its full name or, if unambiguous, by its name without the domain.
     pub fn find_host(&self, name: &str) -> Result<&Host> {
         let strip_domain = |name: &str| {
+            // An IP address has no domain.
+            if name.parse::<IpAddr>().is_ok() {
+                return name.to_owned();
+            }
             name.split('.')
                 .next()
                 .unwrap_or_default()
