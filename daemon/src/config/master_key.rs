@@ -54,11 +54,18 @@ impl ProcessFile for GatewayKeys {
 /// Reads the encryption key settings from one process's configuration file, or from this host's
 /// gateway section in the `cluster.toml` that all hosts share.
 pub fn read_gateway_keys(config_path: &Path) -> Result<GatewayKeys> {
-    match read_process_config(config_path, None) {
+    let table = read_table(config_path)?;
+    if SharedConfig::is_shared(&table)
+        && let Ok(shared_config) = SharedConfig::from_table(table)
+        && shared_config
+            .this_host()
+            .and_then(|host| shared_config.process_config(host, GatewayKeys::ROLE))
+            .is_err()
+    {
         // This host has no gateway, but the environment may still supply master keys.
-        Err(_) if SharedConfig::is_shared(&read_table(config_path)?) => Ok(GatewayKeys::default()),
-        result => result,
+        return Ok(GatewayKeys::default());
     }
+    read_process_config(config_path, None)
 }
 
 impl GatewayKeys {
