@@ -452,7 +452,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             .get_compare("before", &Pattern::new(7, 100))
             .await
             .expect("the new version should be readable after the split");
-        for number in 1..object_count {
+        for number in 1..=object_count {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
             client
                 .get_compare(&format!("object-{number}"), &body)
@@ -669,7 +669,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         assert_tagged(&["before", "mixed", "back", "after"]).await;
         let (object_count, _) = load.finish().await;
         assert!(object_count > 10);
-        for number in 1..object_count {
+        for number in 1..=object_count {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
             client
                 .get_compare(&format!("object-{number}"), &body)
