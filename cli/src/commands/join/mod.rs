@@ -168,6 +168,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
                 fetch_bundle(other_replica, &arguments.token, &request).await
                 && other_bundle.master_key.is_some()
             {
+                install::check_no_conflicts(&config_dir, &shared_config, &other_bundle)?;
                 bundle = other_bundle;
                 break;
             }
