@@ -103,8 +103,8 @@ fn print_gpu_results(device_name: &str, rows: &[GpuRow]) {
         );
     }
     println!(
-        "\n  device: the kernel alone, compared with the device's own memory copy rate. \
-         registered, host: end to end, including\n  transfers, from memory that the device reads \
+        "\n  memory = device: the GPU kernel alone, compared with the GPU's own memory copy rate. \
+         registered, host: end to end,\n  including transfers, from host memory that the GPU reads \
          in place and from ordinary host memory."
     );
 }

@@ -144,7 +144,7 @@ async fn compare(
             "shape",
             "PUT: ms",
             "PUT: CPU µs",
-            "of 10+4",
+            "PUT CPU vs. 10+4",
             "GET: CPU µs",
             "disk: KiB",
         ],

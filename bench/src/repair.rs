@@ -272,7 +272,7 @@ fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement
             "rebuilt",
             "shards",
             "MB/s rebuilt",
-            "read per byte",
+            "read amplification",
             "CPU s/GiB",
             "back to full width",
         ],

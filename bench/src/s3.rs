@@ -118,7 +118,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 let is_cold = operation == Operation::Get && matches!(length, Length::OnePass);
                 if let Some(dir) = arguments.evict.as_deref().filter(|_| is_cold) {
                     evict_from_page_cache(dir)
-                        .with_context(|| format!("--evict {}", dir.display()))?;
+                        .with_context(|| format!("failed to evict {} from the page cache (--evict)", dir.display()))?;
                 }
                 let counters_before = read_counters(&arguments).await?;
                 let mut context_switches = read_context_switches(&processes);
@@ -345,7 +345,7 @@ fn print_stages(rounds: &[Round]) {
     if columns.is_empty() {
         return;
     }
-    println!("\n  gateway CPU seconds per GiB by stage (and wall-clock ms per run of the stage):");
+    println!("\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms each time the stage ran):");
     let format_row = |round: &Round| {
         let gib = round.bytes().max(1.0) / f64::from(1 << 30);
         let format_cell = |name: &&str| {

@@ -204,7 +204,7 @@ async fn run_clients(
         children.push(child);
     }
     for (_, lines) in &mut pipes {
-        lines.next_line().await?.context("a client failed")?;
+        lines.next_line().await?.context("a client process exited before it finished warming up")?;
     }
     totals.usage.add(-1.0, cluster, gateway, &pids)?;
     let started_at = Instant::now();
@@ -212,7 +212,7 @@ async fn run_clients(
         stdin.write_all(b"\n").await?;
     }
     for (_, lines) in &mut pipes {
-        let line = lines.next_line().await?.context("a client failed")?;
+        let line = lines.next_line().await?.context("a client process exited without reporting its result")?;
         totals.bytes += line.parse::<f64>()?;
     }
     totals.seconds += started_at.elapsed().as_secs_f64();
@@ -301,7 +301,7 @@ fn cpu_seconds(pid: u32) -> Result<f64> {
 /// Returns the bytes that the link of a process's network namespace has received and sent.
 fn link_bytes(pid: u32) -> Result<f64> {
     let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
-    let (_, counters) = devices.split_once("eth0:").context("no link eth0")?;
+    let (_, counters) = devices.split_once("eth0:").context("the process's network namespace has no interface eth0")?;
     let byte_counters = counters.split_whitespace().step_by(8).take(2);
     Ok(byte_counters
         .map(str::parse::<f64>)

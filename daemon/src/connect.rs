@@ -57,7 +57,7 @@ impl ClusterOptions {
     pub fn resolve(&self) -> Result<ClusterArguments> {
         self.find().context(
             "no cluster found in ./tenfour-data or /etc/tenfour: pass --data DIR or --config FILE, \
-             or start one with `tenfour up`. On a cluster's host, run this as a user who may read \
+             or start one with `tenfour up`. On a host of an installed cluster, run this command as a user who may read \
              /etc/tenfour",
         )
     }
@@ -169,7 +169,7 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
             let message = match &error {
                 MetadataError::ClusterMismatch(_) => format!(
                     "the metadata replicas at {peer_list} rejected this process: check that `id`, \
-                 `wire_encryption` and the key in {} match theirs",
+                 `wire_encryption` and the key in {} match the replicas' settings",
                     section.key_file.display()
                 ),
                 _ => format!(

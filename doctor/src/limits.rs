@@ -299,7 +299,7 @@ fn check_huge_pages(
         "processors"
     };
     let text = format!(
-        "registered memory does not use huge pages, so {affected_hardware} need more address translations"
+        "registered memory does not use huge pages, so {affected_hardware} spend more time on address translation"
     );
     let persist_command =
         format!("echo 'w /{thp_file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");

@@ -169,7 +169,7 @@ fn check_active_port(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
     match root.read_number(format!("sys/class/net/{interface}/mtu")) {
         Some(mtu) if mtu < MTU_MIN => {
             let text = format!(
-                "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB: an MTU \
+                "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB each: an MTU \
                  of {MTU_RECOMMENDED} or more on all hosts and switches at least halves the \
                  packet count"
             );
@@ -209,7 +209,7 @@ fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
                 .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     } else {
-        let text = format!("{port_name} has no RoCE v2 GID, which tenfour and routers require");
+        let text = format!("{port_name} has no RoCE v2 GID, but tenfour requires RoCE v2 (v1 is not routable)");
         findings.push(
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),

@@ -42,7 +42,7 @@ pub fn check(
             }
             _ => {
                 let text = format!(
-                    "{} has no traffic classes: PFC, ECN and trust mode were not checked",
+                    "{} is a software RDMA device or has no network interface: PFC, ECN and trust mode were not checked",
                     port.name()
                 );
                 findings.push(Finding::unchecked(TOPIC, text));
@@ -215,7 +215,7 @@ fn congestion_counters_finding(root: &HostRoot, port: &RdmaPort) -> Option<Findi
     let port_name = port.name();
     let text = format!(
         "{port_name}: {marked_packets} ECN-marked packets received, {notifications_sent} congestion notifications sent, \
-         {notifications_handled} handled"
+         {notifications_handled} congestion notifications handled"
     );
     Some(Finding::ok(TOPIC, text))
 }

@@ -127,7 +127,7 @@ fn check_acs(root: &HostRoot) -> Finding {
         _ => {
             let text = format!(
                 "{} PCI bridges route transfers between cards and GPUs through the CPU (ACS): \
-                 disable ACS at each boot, unless devices are passed through to virtual machines \
+                 disable ACS after every boot, unless devices are passed through to virtual machines \
                  on this host",
                 redirecting_bridges.len()
             );

@@ -54,7 +54,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     if root.kernel_version()? < (5, 6) {
         return None;
     }
-    let text = "nodes read sequentially, because io_uring is disabled";
+    let text = "nodes read sequentially, one disk read at a time, because io_uring is disabled";
     let with_sysctl_fix = |finding: Finding, command: &str| {
         finding.with_fix(command).with_fix(format!(
             "echo \"{}\" > /etc/sysctl.d/90-tenfour.conf",
@@ -78,7 +78,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
                 if tenfour_gid.is_some() && tenfour_gid == io_uring_gid {
                     return Some(Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"));
                 }
-                let text = format!("{text} except for one group, which is not `tenfour`");
+                let text = format!("{text} for users outside `kernel.io_uring_group`, which is not set to the `tenfour` group");
                 with_sysctl_fix(
                     Finding::warning(KERNEL_TOPIC, text),
                     "sysctl -w kernel.io_uring_group=$(id -g tenfour)",

@@ -142,7 +142,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
                 for (shard, buffer) in lost.iter().zip(&buffers) {
                     assert!(
                         buffer[..] == expected[*shard],
-                        "{} {shape} lost {lost:?}",
+                        "{} rebuilt wrong data (shape {shape}, lost shards {lost:?})",
                         codec.name()
                     );
                 }
@@ -298,7 +298,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 }
                 assert!(
                     bad_blocks.len() < 2,
-                    "{} reported {bad_blocks:?}",
+                    "{} reported more than one corrupt (shard, block): {bad_blocks:?}",
                     codec.name()
                 );
             }
@@ -310,7 +310,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
             );
             assert!(
                 bad_blocks.is_empty() || bad_blocks == [(bad_index, offset / 16384)],
-                "{} reported {bad_blocks:?}",
+                "{} reported the wrong corrupt (shard, block): {bad_blocks:?}",
                 codec.name()
             );
             // With only ten shards present, the codec has to read the corrupt shard and must report
@@ -438,7 +438,7 @@ fn encodes_all_80_basis_vectors() {
                 );
                 let mut shard = [0; 64];
                 shard[bit % 64] = expected.0;
-                assert_eq!(parity[row], shard, "{} bit {bit} row {row}", codec.name());
+                assert_eq!(parity[row], shard, "{} computed wrong parity shard {row} for input bit {bit}", codec.name());
             }
         }
     }

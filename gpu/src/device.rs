@@ -132,8 +132,8 @@ impl DeviceError {
     pub(crate) fn startup_message(&self) -> String {
         match self {
             Self::Hung(_) => format!(
-                "{self}. Without the persistence daemon, the driver reinitializes all GPUs \
-                 whenever the first program opens one; enable it with: systemctl enable --now \
+                "{self}. Without the NVIDIA persistence daemon, the driver reinitializes all GPUs \
+                 whenever a program opens one while none is in use. Enable the daemon with: systemctl enable --now \
                  nvidia-persistenced"
             ),
             error => error.to_string(),

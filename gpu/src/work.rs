@@ -242,7 +242,7 @@ mod tests {
             let work = Work::rebuild(is_present, &lost_shards).unwrap();
             assert!(
                 size_of::<Batch>() + 4 * work.plan_parameter().len() <= 4096,
-                "{lost_count}"
+                "the kernel parameters exceed 4 KiB with {lost_count} lost shards"
             );
         }
         assert_eq!(Work::rebuild(is_present, &[]), None);

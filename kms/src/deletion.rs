@@ -78,7 +78,7 @@ async fn wait_for_time_advance(
         match store.cluster_time_s().await? {
             Some(now_s) if Some(now_s) > initial_time_s => return Ok(now_s),
             _ if Instant::now() > deadline => {
-                let reason = "the cluster time is not advancing, which happens while half of the nodes are \
+                let reason = "the cluster time is not advancing, which happens while at least half of the nodes are \
                      down. The key is disabled, but will not be deleted until you repeat this \
                      command";
                 return Err(KeyError::Unavailable(reason.to_owned()));

@@ -111,7 +111,7 @@ pub enum KeyError {
     /// The metadata service or the key service is unreachable, or returned an invalid response.
     #[error("the key is temporarily unavailable: {0}")]
     Unavailable(String),
-    #[error("the object was encrypted with a different key")]
+    #[error("the customer-provided key (SSE-C) is not the key that the object was encrypted with")]
     WrongCustomerKey,
     #[error(
         "the object was encrypted with a customer-provided key (SSE-C); send that key with the \

@@ -297,7 +297,7 @@ pub enum StartError {
     #[error("{0}")]
     Config(&'static str),
     /// Registering memory failed.
-    #[error("failed to allocate fabric memory: {0}")]
+    #[error("failed to allocate registered memory for shard transfers: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     /// A listener for the cluster or for clients cannot be opened.
     #[error(transparent)]

@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(
             usable_bytes(&[&[0, 700, 700]]),
             1400,
-            "this layout has no tolerance to preserve"
+            "three disks tolerate no disk failure anyway, so writes continue on two"
         );
         assert_eq!(
             usable_bytes(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]),

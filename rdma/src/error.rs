@@ -175,7 +175,7 @@ impl OpenError {
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The domain does not support the endpoint's provider.
-    #[error("cannot listen on a {endpoint} endpoint: that provider is not enabled")]
+    #[error("cannot listen on a {endpoint} endpoint: this transport is not enabled in this process")]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,
@@ -204,7 +204,7 @@ impl ListenError {
 #[derive(Debug, Error)]
 pub enum ConnectError {
     /// The domain does not support the endpoint's provider.
-    #[error("cannot connect to a {endpoint} endpoint: that provider is not enabled")]
+    #[error("cannot connect to a {endpoint} endpoint: this transport is not enabled in this process")]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,

@@ -522,7 +522,7 @@ mod tests {
             );
             assert!(
                 matches!(results, (Err(HandshakeError::WrongKey), Err(_), ())),
-                "{flags_to_clear:?}"
+                "the handshake must fail when a relay clears the flags {flags_to_clear:?}"
             );
         }
     }

@@ -111,7 +111,7 @@ impl Rails {
             if address.is_none() {
                 tracing::info!(
                     port = rail.name,
-                    "not listening on this RDMA port until the next restart: it is down or has no \
+                    "not listening on this RDMA port until the process restarts: the port is down or has no IP \
                      address"
                 );
             }

@@ -56,7 +56,7 @@ pub enum SelectionError {
         endpoint: Endpoint,
     },
     /// None of the listen addresses is usable with this fabric.
-    #[error("no listen address matches fabric = {fabric}: {hint}")]
+    #[error("no listen address is usable with fabric = {fabric}: {hint}")]
     NoListenAddress {
         fabric: Fabric,
         /// The kind of address that is missing.

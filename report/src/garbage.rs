@@ -45,7 +45,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
     if total.disks_suspended > 0 {
         text += &format!(
             "\nGARBAGE IS NOT COLLECTED on {} disks: the metadata was restored or replaced since \
-             they were last collected. If the current metadata is correct, run `tenfour admin collect \
+             garbage collection last ran on them. If the current metadata is correct, run `tenfour admin collect \
              resume`",
             total.disks_suspended
         );

@@ -103,7 +103,7 @@ impl ImportStatus {
         } = &self.progress;
         match error.as_str() {
             "" if !copied.is_done && now_ms().saturating_sub(*updated_ms) > STALLED_AFTER_MS => {
-                Some("no gateway is working on it")
+                Some("no gateway is running the import")
             }
             "" => None,
             error => Some(error),

@@ -275,7 +275,7 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
             format!("node {node_number} is still used by {slot_count} placement group slots");
         return Err(if is_leaving(&map, node) {
             NodeActionError::NotYet {
-                reason: format!("{still_used_text}: they are being moved"),
+                reason: format!("{still_used_text}: these slots are being moved to other nodes"),
                 retry_hint: "try again later",
             }
         } else if state == NodeState::Up {

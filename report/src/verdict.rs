@@ -139,7 +139,7 @@ fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
 fn describe_out_nodes(map: &ClusterMap) -> Vec<String> {
     let describe_node = |NodeId(node_number): NodeId| {
         format!(
-            "node {node_number} was taken out, and its shards are being rebuilt on the others: run \
+            "node {node_number} was taken out, and its shards are being rebuilt on the other nodes: run \
              `tenfour admin node return {node_number}` if its disks are intact, otherwise `tenfour \
              admin node remove {node_number}`"
         )
@@ -404,7 +404,7 @@ fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
             "{count} stripes are wider than {shape}, and survive fewer node losses until they are \
              restriped: see `tenfour admin stripes --help`."
         ),
-        None => format!("Not all stripes could be counted yet, so some may be wider than {shape}."),
+        None => format!("The shapes of the stored stripes are not all known yet, so some may be wider than {shape}."),
     };
     Some((State::Warning, text))
 }

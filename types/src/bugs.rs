@@ -81,7 +81,7 @@ pub enum Bug {
 
 /// No planted bug has the given name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("known bugs: {}", Bug::ALL.map(Bug::name).join(", "))]
+#[error("unknown planted bug; expected one of: {}", Bug::ALL.map(Bug::name).join(", "))]
 pub struct UnknownBug;
 
 impl Bug {

@@ -128,7 +128,7 @@ mod as_marker {
     ) -> Result<VersionId, D::Error> {
         match String::deserialize(deserializer)?.parse() {
             Ok(VersionRef::Id(id)) => Ok(id),
-            _ => Err(D::Error::custom("expected a version id with its position")),
+            _ => Err(D::Error::custom("expected a version id in listing marker format")),
         }
     }
 }

@@ -200,7 +200,7 @@ pub enum AccessError {
     QuotaExceeded(String),
     /// The bucket is being imported, and the request needs data that has not been imported yet and
     /// cannot be fetched from the import's source now.
-    #[error("the bucket is being imported, and the request needs its source: {0}")]
+    #[error("the bucket is being imported, and the requested data could not be fetched from the import source: {0}")]
     ImportSource(String),
 }
 

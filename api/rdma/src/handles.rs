@@ -45,8 +45,8 @@ pub(super) fn validate_selector(
 }
 
 fn invalid_selector_error() -> Rejection {
-    let message = "A handle is opened by Head or GetMany with ?open. Only Head, Get, Load and \
-                   Close use it, with ?handle=ID.";
+    let message = "?open is valid only on Head and GetMany. Only Head, Get, Load and \
+                   Close accept ?handle=ID.";
     Rejection::new("InvalidRequest", message)
 }
 

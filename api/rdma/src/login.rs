@@ -48,7 +48,7 @@ pub(super) enum LoginError {
     EncryptionDowngraded,
     #[error("connection error: {0}")]
     Connection(#[from] ConnectionError),
-    #[error("fabric operation failed: {0}")]
+    #[error("RDMA operation failed: {0}")]
     Operation(#[from] OperationError),
 }
 

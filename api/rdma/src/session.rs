@@ -50,7 +50,7 @@ enum SessionEnd {
     Decode(#[from] DecodeError),
     #[error("connection error: {0}")]
     Connection(#[from] ConnectionError),
-    #[error("fabric operation failed: {0}")]
+    #[error("RDMA operation failed: {0}")]
     Operation(#[from] OperationError),
     #[error("terminated by the gateway: {}", .0.message())]
     Terminated(Rejection),
@@ -188,7 +188,7 @@ impl Session {
                     connection = connection_id,
                     user = self.context.requester.access_key,
                     reason = %end_reason,
-                    "closing an RDMA client's connection after a protocol error"
+                    "closing an RDMA client's connection after a protocol error or a handler panic"
                 );
             }
             end_reason => {
@@ -261,7 +261,7 @@ impl Session {
                 if has_inline_body(&request.operation) =>
             {
                 Err(SessionEnd::Protocol(
-                    "a PUT declares inline data, but was not sent in a slot",
+                    "a PUT declares inline data, but was not sent in a request slot",
                 ))
             }
             ToGateway::Request { id, request } => self.handle_request(id, (request, None), None),
@@ -293,12 +293,12 @@ impl Session {
     async fn handle_slot(&mut self, slot_index: u32, frame_len: u32) -> Result<(), SessionEnd> {
         let sealed_slot = self.context.slots.seal(slot_index).await;
         let sealed_slot = sealed_slot.ok_or(SessionEnd::Protocol(
-            "the client wrote to a slot that was not granted to it",
+            "the client wrote to a request slot that was not granted to it",
         ))?;
         let frame = sealed_slot
             .get(..frame_len as usize)
             .ok_or(SessionEnd::Protocol(
-                "the client's write is larger than the slot",
+                "the client's write is larger than the request slot",
             ))?;
         let (message, _) = self.frame_opener.open(frame)?;
         let body_start = slot_body_offset(message.len());

@@ -64,7 +64,7 @@ impl Report {
     pub(super) fn print(&self) {
         let header = [
             "operation",
-            "over",
+            "transport",
             "plain: MB/s",
             "CPU ms",
             "SSE-S3: MB/s",

@@ -265,7 +265,7 @@ fn print_results(rows: &[Measurement]) {
     ];
     table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
-        "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of a ping-pong. \
+        "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of the round trip. \
          grant: request a remote buffer,\n  fill it with a WRITE with immediate, and wait for \
          the peer to revoke access and acknowledge. CPU: both ends together, per operation,\n  at queue depth \
          1. MB/s and ops/s: at the queue depth set by --depth."

@@ -153,9 +153,9 @@ pub(super) fn print(comparisons: &[Comparison]) {
         first_comparison.batch
     );
     let header = [
-        "batch",
+        "operation",
         "size",
-        "over",
+        "transport",
         "objects/s",
         "p50 ms",
         "client",
@@ -163,7 +163,7 @@ pub(super) fn print(comparisons: &[Comparison]) {
         "by role",
         "single",
         "ratio",
-        "aim",
+        "goal",
         "cached %",
     ];
     table::print(

@@ -193,7 +193,7 @@ async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<Re
                 vec![new_copy_reader(&one_sided_handle)],
                 false,
             ),
-            Err(error) => eprintln!("{endpoint}: {error}"),
+            Err(error) => eprintln!("skipping one-sided reads over {endpoint}: {error}"),
         }
     }
     ensure!(
@@ -326,7 +326,7 @@ fn print(rows: &[Row], object_size: ByteSize, idle_percent: Option<f64>) {
         }));
     }
     let header = [
-        "read by",
+        "method",
         "range",
         "in flight",
         "reads/s",

@@ -9,7 +9,7 @@ use tenfour_daemon::table;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 
 /// Columns that identify a row.
-const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "over"];
+const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "transport"];
 
 pub(super) fn print(rows: &[Row], processes: &Processes) {
     print_measurements(rows, processes);
@@ -69,7 +69,7 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
     table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  Columns 'client' to 'all': CPU µs per operation, by role. Client CPU and ops/s \
-         include PUT preparation and GET\n  verification; latencies include only GET verification."
+         include generating PUT data and\n  verifying GET data; latencies include the verification, but not the generation."
     );
     if roles.iter().any(|role| role == SERVER_ROLE) {
         println!(
@@ -228,13 +228,13 @@ fn print_breakdown(rows: &[Row]) {
     table::print(&header, &table_rows);
     println!(
         "\n  metadata: reading (GET) or committing (PUT) the manifest. nodes: from the request to \
-         the nodes until the data is verified or 14 shards are durable.\n  copy: copying a PUT \
+         the nodes until the data is verified (GET) or 14 shards are durable (PUT).\n  copy: copying a PUT \
          into the stripe, hashing and encoding; not measured for a GET (–). rest = mean − \
          metadata − nodes − copy: the client's\n  call, the gateway's front end (HTTP, or frames \
          and grants), the network between them, and waiting for the client's data and for a core. \
-         For a GET it\n  includes the copy to the client and its digest; for a PUT, the ETag's \
+         For a GET it\n  includes copying the data to the client and checksumming it; for a PUT, the ETag's \
          MD5, which starts when the stripe is sent and is awaited\n  once it is durable. rest is \
-         not broken down further. CPU client and CPU gateway are not parts of it: the gateway's \
+         not broken down further. CPU client and CPU gateway are not components of rest: the gateway's \
          CPU also covers metadata,\n  nodes and copy, and the client's also covers preparing a \
          PUT's data, which is not timed.\n  cached: share of GET bytes served from the gateway's cache, without \
          reading from a node; use `tenfour up --cache 0` to measure the nodes."

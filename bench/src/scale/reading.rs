@@ -152,7 +152,7 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
     let backup = group.measure_backup()?;
     ensure!(
         backup.rows > object_count,
-        "the backup snapshot has only {} rows, fewer than the stored objects need",
+        "the backup snapshot has only {} rows; expected more rows than stored objects",
         format_with_separators(backup.rows)
     );
     measurements.extend([

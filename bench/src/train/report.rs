@@ -112,7 +112,7 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
             .filter(|row| cpu_ms(row) > 0.0)
         {
             println!(
-                "  Over {}, batches use {:.2} times as much server CPU as single GETs. The target is at most 0.5, \
+                "  Over {}, batches use {:.2} times as much server CPU as single GETs. The goal is a ratio of at most 0.5, \
                  with --batch 256 --workers 16 and no cache.",
                 batch_row.transport,
                 cpu_ms(batch_row) / cpu_ms(single_get_row)

@@ -252,7 +252,7 @@ impl Holder<'_> {
         }
         for (handle, _) in objects {
             if handle.read_at(0, &mut [0; 8]).await.is_ok() {
-                self.add_violation("I12", handle, "was readable a second after its revocation");
+                self.add_violation("I12", handle, "was still readable one second after access was revoked");
             }
         }
         self.report.verified_revocations += 1;

@@ -393,7 +393,7 @@ async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize
             }) => return Ok((nodes, replicas)),
             last_result if Instant::now() > deadline => {
                 bail!(
-                    "all stripes are intact, but the health model still reports no fault tolerance: {last_result:?}"
+                    "all stripes are intact, but the health report still shows no fault tolerance: {last_result:?}"
                 )
             }
             _ => sleep(SAMPLE_INTERVAL).await,

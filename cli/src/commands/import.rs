@@ -152,7 +152,7 @@ async fn cancel(
 
 fn cancelled_note(name: &BucketName) -> String {
     format!(
-        "{name} records deletions, so that another import does not restore deleted keys; if none will follow, run `tenfour import cancel --bucket {name} --forget-deletions`"
+        "{name} still records deletions, so that a later import does not restore deleted keys; if you will not import into it again, run `tenfour import cancel --bucket {name} --forget-deletions`"
     )
 }
 

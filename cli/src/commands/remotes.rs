@@ -175,7 +175,7 @@ async fn remove(session: &Session, name: &str) -> Result<()> {
     let remote = Remote::find(&config, name)
         .with_context(|| format!("there is no remote named {name:?}"))?;
     if let Some(bucket) = remote.linked_buckets(&config).first() {
-        bail!("the bucket {bucket} uses the remote {name}: end its import or replication first");
+        bail!("the bucket {bucket} uses the remote {name}: end the bucket's import or replication first");
     }
     remote.remove(&metadata).await?;
     outln!(session, "removed the remote {name}");

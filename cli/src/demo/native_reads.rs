@@ -87,6 +87,6 @@ async fn read_ranges(client: &Client, bucket: &str, object: &StoredObject) -> Re
     durations.sort_unstable();
     let median_us = durations[durations.len() / 2].as_secs_f64() * 1e6;
     Ok(format!(
-        "4 KiB from shared memory in {median_us:.1} µs (median)"
+        "4 KiB reads from shared memory take {median_us:.1} µs (median)"
     ))
 }

@@ -425,7 +425,7 @@ impl<'a> Demo<'a> {
 
     async fn read_natively(&mut self, objects: &[StoredObject]) -> Result<()> {
         let gateways = self.cluster.layout.gateway_rdma_endpoints()?;
-        let gateway = gateways.first().context("the gateway has no socket")?;
+        let gateway = gateways.first().context("the gateway has no shared-memory socket")?;
         let detail = native_reads::run(&gateway.socket, &self.object_list, objects).await?;
         self.record_check(
             "a batch and one-sided reads with 4 nodes dead",

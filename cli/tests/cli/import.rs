@@ -73,7 +73,7 @@ impl Sites {
 
     fn run_clients(&self, phase: &str) {
         let status = self.start_clients(phase).0.wait().expect("an exit status");
-        assert!(status.success(), "the phase {phase} failed");
+        assert!(status.success(), "the {phase} phase of import_clients.py failed");
     }
 
     /// Creates a read-only user in MinIO, and imports it.
@@ -160,7 +160,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
             .try_tenfour(&start("plain", "--concurrency 1"))
             .status
             .success(),
-        "only remotes can be sources"
+        "an import must be rejected until its source is added as a remote"
     );
     sites.tenfour(&format!(
         "remote add old {endpoint} --access-key {}",

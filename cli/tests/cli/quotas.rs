@@ -300,7 +300,7 @@ fn usage_counts_data_from_first_release() {
             .buckets
             .values()
             .next()
-            .expect("the released store should have a bucket")
+            .expect("the first release's fixture should have a bucket")
             .id;
         cluster
             .client(0, "released")
@@ -311,7 +311,7 @@ fn usage_counts_data_from_first_release() {
             .usage(&[bucket_id])
             .await
             .expect("the metadata service should respond")
-            .expect("the usage count should be complete");
+            .expect("the cluster should have finished counting the existing objects");
         assert_eq!(
             usages[0].bytes,
             first_release_fixture_usage().bytes - 11 * MIB

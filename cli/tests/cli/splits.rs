@@ -238,7 +238,7 @@ fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)])
         let copy = cluster.client(0, "copy");
         for (key, version_id) in versions {
             let response = copy.ask("HEAD", Some(key), &[], &[], String::new()).await;
-            let response = response.expect("the replica should exist");
+            let response = response.expect("the replicated version should exist");
             assert_eq!(
                 response.header("x-amz-version-id"),
                 Some(version_id.as_str())

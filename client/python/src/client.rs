@@ -105,7 +105,7 @@ impl NativeClient {
         config.answer_deadline = parse_timeout(answer_timeout_s)?;
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
         config.retry.patience = Duration::try_from_secs_f64(patience_s).map_err(|_| {
-            PyValueError::new_err(format!("invalid patience: {patience_s} seconds"))
+            PyValueError::new_err(format!("invalid patience: {patience_s} seconds; it must be finite and not negative"))
         })?;
         let core = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
         Ok(Self {
@@ -574,5 +574,5 @@ fn parse_timeout(seconds: f64) -> Result<Duration, PyErr> {
     Duration::try_from_secs_f64(seconds)
         .ok()
         .filter(|timeout| !timeout.is_zero())
-        .ok_or_else(|| PyValueError::new_err(format!("invalid timeout: {seconds} seconds")))
+        .ok_or_else(|| PyValueError::new_err(format!("invalid timeout: {seconds} seconds; it must be a finite number greater than 0")))
 }

@@ -63,7 +63,7 @@ impl Cancellation {
 /// their own.
 #[allow(
     clippy::redundant_closure_for_method_calls,
-    reason = "the method is not general over lifetimes"
+    reason = "passing the method directly does not compile: it is not generic over all lifetimes"
 )]
 pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
     py: Python<'_>,

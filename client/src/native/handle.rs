@@ -162,7 +162,7 @@ impl ObjectHandle {
         }
         let binding = self.usable_binding().await?;
         let Binding::Pinned(pin) = &*binding else {
-            let message = "One-sided reads need a gateway of this release, reached over shm or \
+            let message = "One-sided reads need a gateway that supports object handles, and a connection over shm or \
                            verbs.";
             return Err(permanent_error(ONE_SIDED_UNAVAILABLE, message.to_owned()));
         };

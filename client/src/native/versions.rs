@@ -28,8 +28,8 @@ pub(super) fn translate_unsupported_error(resource: &str, error: Error) -> Error
     if !is_unsupported_by_gateway(resource, &error) {
         return error;
     }
-    let message = "The gateway runs an older release that does not support versions. Upgrade it, or omit \
-         the version.";
+    let message = "The gateway runs an older release that does not support object versioning. Upgrade it, or omit \
+         the version id.";
     Error::Refused(Refusal {
         code: "NotImplemented".to_owned(),
         message: message.to_owned(),

@@ -152,7 +152,7 @@ fn reject_missing_unit(capacity: ByteSize) -> Result<ByteSize, String> {
     match capacity.0 {
         bytes @ ..1_000_000 => Err(format!(
             "a capacity of {bytes} bytes is too small: add a unit, as in \"18TB\" or \"500GiB\", \
-             or leave it out to use the whole file system"
+             or omit the capacity to use the whole file system"
         )),
         _ => Ok(capacity),
     }
@@ -472,7 +472,7 @@ mod tests {
             !toml::to_string(&file)
                 .expect("the configuration should serialize")
                 .contains("encryption"),
-            "defaults must be omitted so that older versions can read the file"
+            "defaults must be omitted so that older releases can read the file"
         );
         let encrypted_text = text.replace(
             "[cluster]\n",

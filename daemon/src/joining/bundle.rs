@@ -74,7 +74,7 @@ fn build_bundle(
     join_request: &JoinRequest,
 ) -> Result<Vec<u8>> {
     let mut request: BundleRequest = serde_json::from_slice(&join_request.body).context(
-        "failed to parse the join request: the joining machine may run a different version",
+        "failed to parse the join request: the joining machine may run a different release of tenfour",
     )?;
     let table = config::read_table(config_path)?;
     let shared_config = SharedConfig::is_shared(&table)

@@ -58,7 +58,7 @@ pub enum InvalidTokenError {
     #[error("the join token expired {} ago: {}", format_age_since(*.0), NEW_TOKEN_HINT)]
     Expired(u64),
     /// The requested role is not among the token's roles.
-    #[error("the join token is valid for {}, not for {}: {}", .1.join(", "), .0, NEW_TOKEN_HINT)]
+    #[error("the join token is valid only for the roles {}, not for {}: {}", .1.join(", "), .0, NEW_TOKEN_HINT)]
     RoleNotAllowed(String, Vec<String>),
 }
 

@@ -62,7 +62,7 @@ pub fn resolve_master_key_file(
             create_master_key(&default_path)?;
             if previous_key_file.is_some() {
                 notice(&format!(
-                    "{0} was missing, so a new master key was generated: replace it with your \
+                    "{0} was missing, so a new master key was generated: replace the file with your \
                      copy of the old key, or encrypted objects will stay unreadable",
                     default_path.display()
                 ));

@@ -16,7 +16,7 @@ pub fn ensure_no_unfinished_restore(root: &Path, replica_count: usize) -> Result
     {
         bail!(
             "the restore of the metadata was interrupted: run `tenfour admin restore-metadata \
-             --data {}` again or, if all replicas are in place, remove its leftovers \
+             --data {}` again or, if every replica has its data directory, remove the temporary directories \
              (meta-*/data.restoring)",
             root.display()
         );

@@ -212,7 +212,7 @@ impl MetricsPage {
             errors,
         );
         let unread_segments = series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
-        let help = "Segments left to scan while the disk's index is being rebuilt";
+        let help = "Segments left to scan while the disk's shard index is being rebuilt";
         self.add_gauges("target_unread_segments", help, unread_segments);
     }
 
@@ -237,7 +237,7 @@ impl MetricsPage {
             })
         });
         let help =
-            "Time until a majority has committed a command, as measured by the group's leader";
+            "Time until a command is committed by a majority of replicas, as measured by the group's leader";
         self.add_histograms("metadata_commit_seconds", help, commit_histograms);
     }
 }

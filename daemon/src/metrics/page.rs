@@ -429,7 +429,7 @@ impl MetricsPage {
         let opening_flags = labelled_disks()
             .map(|(labels, disk)| (labels, f64::from(u8::from(is_opening(disk.disk)))));
         let help =
-            "1 while the disk is opening or rebuilding its index; it returns to service afterwards";
+            "1 while the disk is opening or rebuilding its shard index; it returns to service afterwards";
         self.add_gauges("target_late", help, opening_flags);
         let used_bytes = labelled_disks().map(|(labels, disk)| (labels, disk.used_bytes as f64));
         self.add_gauges(

@@ -170,7 +170,7 @@ mod tests {
         );
         assert!(
             is_ready(status(&replicas, &[1, 2, 4]), 3),
-            "a replica should be ready although group 1 runs only on other replicas"
+            "a replica should be ready even if group 1 runs only on other replicas"
         );
     }
 }

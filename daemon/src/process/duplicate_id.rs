@@ -68,7 +68,7 @@ pub async fn reject_duplicate_id(
     {
         bail!(
             "node id = {} is already in use: the cluster knows this node at {}, and none of its disks \
-             is on this machine. If the file was copied from that machine, give this node its own \
+             is on this machine. If the configuration file was copied from that machine, give this node its own \
              `id`. If it is the same node at a new address, mount its disks. If its disks are all \
              lost, give it a new `id`; their shards are rebuilt once the old node is \
              marked out",

@@ -127,7 +127,7 @@ impl Validate for MetaFile {
         ensure!(self.id > 0, "`id` must be at least 1");
         ensure!(
             peers.contains_key(&self.id),
-            "`peers` must include this replica, {}",
+            "`peers` must include this replica's id, {}",
             self.id
         );
         ensure!(
@@ -200,7 +200,7 @@ impl Validate for NodeFile {
         for disk in &self.disks {
             ensure!(
                 dirs.insert(&disk.dir),
-                "the disk {} is listed twice",
+                "the disk directory {} is listed twice",
                 disk.dir.display()
             );
             ensure!(

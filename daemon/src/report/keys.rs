@@ -98,7 +98,7 @@ pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -
              gateways cannot read the objects encrypted with these keys"
         ),
         (_, Some(_)) => format!(
-            "restored {key_count} encryption keys, but THE MASTER KEY {required_key_names} IS MISSING. It is needed to \
+            "restored {key_count} encryption keys, but THE MASTER KEY {required_key_names} IS MISSING. That master key is needed to \
              unwrap them: install your copy of it before you start the cluster. Without it, \
              objects encrypted with these keys can never be read; other objects are unaffected"
         ),

@@ -40,7 +40,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
     let connect_result = connect_result.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
     let stream = connect_result.with_context(|| {
         format!(
-            "failed to connect to {address}: run `tenfour doctor --serve` there, and allow TCP \
+            "failed to connect to {address}: run `tenfour doctor --serve` on that host, and allow TCP \
              and UDP to that port"
         )
     })?;
@@ -74,7 +74,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
     findings.push(check_roce_port(local_ip, peer_address.ip(), &peer_info).await?);
     if peer_info.test_ports.is_empty() {
         let text = format!(
-            "no process is configured on {}, so its ports were not checked",
+            "the configuration on {} has no usable TCP listen address, so no ports were checked",
             peer_address.ip()
         );
         findings.push(Finding::unchecked(TOPIC, text));
@@ -179,7 +179,7 @@ async fn check_mtu(
         return Ok(vec![Finding::unchecked(
             TOPIC,
             format!(
-                "cannot determine the interfaces between {local_ip} and {}, or their MTU",
+                "cannot check the MTU between {local_ip} and {}: the network interface or MTU of at least one host is unknown",
                 peer_address.ip()
             ),
         )]);

@@ -104,7 +104,7 @@ impl DoctorSession {
             if let Some(newline_index) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=newline_index).collect();
                 return Ok(Some(serde_json::from_slice(&line).context(
-                    "failed to parse the peer's message: it may run a different version",
+                    "failed to parse the peer's message: the peer may be running a different version of tenfour",
                 )?));
             }
             if self.buffer.len() > LINE_BYTES_MAX {

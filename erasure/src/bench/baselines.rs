@@ -78,7 +78,7 @@ impl Candidate for ReferenceCandidate {
                 let result = self.0.encode_sep(&data, &mut parity);
                 debug_assert!(
                     result.is_ok(),
-                    "the reference failed to encode a valid stripe"
+                    "reed-solomon-erasure failed to encode a valid stripe"
                 );
             }
             Operation::Reconstruct1 | Operation::Reconstruct4 => {
@@ -91,7 +91,7 @@ impl Candidate for ReferenceCandidate {
                 let result = self.0.reconstruct(&mut shards);
                 debug_assert!(
                     result.is_ok(),
-                    "the reference failed to reconstruct from ten shards"
+                    "reed-solomon-erasure failed to reconstruct from ten shards"
                 );
             }
         }

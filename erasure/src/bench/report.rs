@@ -122,7 +122,7 @@ impl fmt::Display for Report {
         writeln!(formatter, "{}", self.machine)?;
         writeln!(
             formatter,
-            "median GB/s of data (10 x shard size) on one core"
+            "median throughput on one core, in GB/s of data shards (10 x shard size per stripe)"
         )?;
         for operation in Operation::ALL {
             let rows: Vec<&Row> = self

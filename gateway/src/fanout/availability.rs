@@ -229,7 +229,7 @@ impl<'a> UnavailableDisks<'a> {
                 format_count(disks, "disk")
             ),
         };
-        FanoutError::Full(format!("these disks are full, and {reason}: {disk_list}"))
+        FanoutError::Full(format!("too many disks are full, so {reason}; full disks: {disk_list}"))
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) enum NodeError {
     Busy,
     #[error("the node returned an error: {0}")]
     Rejected(#[from] ShardError),
-    #[error("the node did not deliver the chunk: {0}")]
+    #[error("the node failed to write the chunk to the client: {0}")]
     NotDelivered(DeliveryError),
 }
 

@@ -823,7 +823,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     assert_eq!(
         error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "",
-        "a newly created administrator must have access at once"
+        "a newly created administrator must have access immediately"
     );
     server.model.add_user("CAROL", "other", true);
     // The front end still has the old secret cached, so it accepts the signature. The request is

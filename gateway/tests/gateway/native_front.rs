@@ -463,7 +463,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         };
         assert_ne!(
             next_slot.remote.key, slot.remote.key,
-            "each grant should have a new key"
+            "the slot should be granted again with a new remote key"
         );
         assert_eq!(
             raw_client

@@ -182,7 +182,7 @@ async fn handles_keep_their_version_until_they_are_closed() {
     assert_eq!(
         fixture.counter(|counters| &counters.loads),
         4,
-        "one copy for each version"
+        "the gateway should load each version into memory once, however many handles it has"
     );
     let client = fixture.server.client(Provider::Shm, ROOT).await;
     for (handles, _) in &objects {
@@ -207,7 +207,7 @@ async fn handles_keep_their_version_until_they_are_closed() {
     assert_eq!(handles[0].mode(), ReadMode::Closed);
     assert_eq!(read_error_code(&handles[0]).await, "NoSuchHandle");
     drop((handles, objects));
-    eventually("handles and copies are released", || {
+    eventually("the gateway releases the handles and its in-memory copies", || {
         fixture.counter(|counters| &counters.open_handles) == 0
             && fixture.counter(|counters| &counters.open_loaded_bytes) == 0
     })
@@ -238,7 +238,7 @@ async fn handles_follow_repacked_objects() {
         .unwrap();
     assert!(
         lookup_count() - initial_lookup_count < 10,
-        "the keys should share their lookups"
+        "opening a prefix should batch its metadata lookups"
     );
     assert_eq!(handles.len(), contents.len());
     let mut moved_count = 0;
@@ -253,7 +253,7 @@ async fn handles_follow_repacked_objects() {
     };
     tokio::time::timeout(Duration::from_secs(60), wait_for_release)
         .await
-        .expect("open handles must not keep the old stripes");
+        .expect("open handles must not prevent the release of repacked stripes");
     fixture.cluster.stop_metadata().await;
     for (handle, content) in handles.iter().zip(&contents) {
         assert!(handle.view(0..u64::MAX).await.unwrap() == content);

@@ -468,7 +468,7 @@ fn selector_compares_cpu_time_when_all_cores_are_encoding() {
         assert_eq!(
             load(&counters.stripes),
             expected_device_stripes,
-            "{processor_count} processors"
+            "wrong number of offloaded stripes with {processor_count} processors"
         );
     }
 }

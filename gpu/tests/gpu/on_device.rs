@@ -48,7 +48,7 @@ fn check_encode(gpu: &Gpu, shards: &Shards) {
             Some(&mut checksums),
         )
         .unwrap();
-    assert!(parity[..] == shards[10..], "{} bytes", shards[0].len());
+    assert!(parity[..] == shards[10..], "wrong parity for shards of {} bytes", shards[0].len());
     assert!(
         checksums
             .iter()
@@ -108,7 +108,7 @@ pub fn rebuilds_every_loss_pattern() {
                 .iter()
                 .zip(&lost_shards)
                 .all(|(buffer, shard)| *buffer == shards[*shard]),
-            "{lost_shards:?}"
+            "wrong data after rebuilding shards {lost_shards:?}"
         );
     }
     assert_eq!(gpu.failure(), None);
@@ -183,7 +183,7 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
         );
         assert!(
             memory.read(all_shard_bytes.len()).unwrap() == all_shard_bytes,
-            "{lost_shards:?}"
+            "wrong data after rebuilding shards {lost_shards:?}"
         );
     }
     assert!(memory.encode(stripes.len() + 1, 1 << 16).is_err());

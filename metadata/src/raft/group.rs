@@ -53,7 +53,7 @@ pub(crate) enum GroupError {
     #[error(
         "the leader's log lacks entries that this replica has applied, up to index {applied}: a \
          majority has lost acknowledged writes, probably because a replica was restored from a \
-         snapshot. This replica's directory may hold the only copy. To go back to its state, stop \
+         snapshot. This replica's directory may hold the only copy. To restore the cluster from that copy, stop \
          all replicas and run `tenfour admin restore-metadata --from-replica` on it; to accept \
          the loss, move the directory aside and {REJOIN_HELP}"
     )]

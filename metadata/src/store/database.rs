@@ -118,7 +118,7 @@ impl Database {
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.file.metadata() {
             Ok(metadata) if metadata.nlink() == 0 => {
-                Err(self.io_error(&"the directory was removed while in use"))
+                Err(self.io_error(&"the database file or its directory was removed while in use"))
             }
             Ok(_) => Ok(()),
             Err(error) => Err(self.io_error(&error)),
@@ -309,8 +309,8 @@ impl Database {
             let payload = self.verify_checksum(&key, &value)?;
             let Some((group, [record_name])) = key.split_first_chunk::<2>() else {
                 return Err(self.corruption_error(
-                    "invalid key length in a Raft state record (vote, log purge or replica \
-                     removal)"
+                    "invalid key length in a Raft state record (vote, last purged entry or group \
+                     departure)"
                         .to_owned(),
                 ));
             };
@@ -320,8 +320,8 @@ impl Database {
             }
             let decode_error = || {
                 self.corruption_error(format!(
-                    "metadata group {group}: failed to decode a Raft state record (vote, log \
-                     purge or replica removal)"
+                    "metadata group {group}: failed to decode a Raft state record (vote, last \
+                     purged entry or group departure)"
                 ))
             };
             let log = groups.entry(group).or_default();

@@ -445,7 +445,7 @@ mod tests {
             keys_since(&log, 4, 12),
             key_set(&["a", "b", "c", "photos/1", "photos/2"])
         );
-        assert_eq!(keys_since(&log, 3, 12), None, "entry 4 was never recorded");
+        assert_eq!(keys_since(&log, 3, 12), None, "the changed keys should be unknown, because entry 4 was never recorded");
         assert_eq!(keys_since(&log, 6, 7), key_set(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), key_set(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);

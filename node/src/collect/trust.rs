@@ -154,7 +154,7 @@ impl DiskSweep<'_> {
         tracing::error!(
             %target_id, mark,
             "garbage collection is suspended: the metadata service lost its state or was rolled back, and may \
-             not know which shards are needed. If its current state is correct, run `tenfour \
+             not know which shards are needed. If the current metadata is correct, run `tenfour \
              admin collect resume`"
         );
         None

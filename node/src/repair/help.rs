@@ -316,7 +316,7 @@ mod tests {
         assert_eq!(helper_ids(Level(3), 2)[..3], [2, 3, 5]);
         assert!(
             (0..3).all(|level| helper_ids(Level(level), 0).is_empty()),
-            "no helpers may be used at older feature levels, whose nodes would close the connection"
+            "no helpers may be used below feature level 3: older nodes would close the connection on such a request"
         );
     }
 

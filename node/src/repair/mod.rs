@@ -144,7 +144,7 @@ enum RoundError {
     StripeTable(#[from] RowFetchError),
     #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
-    #[error("failed to allocate fabric memory for repair: {0}")]
+    #[error("failed to allocate registered memory for repair: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     #[error("the repair of a stripe panicked")]
     JobPanicked,

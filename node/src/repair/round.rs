@@ -117,7 +117,7 @@ impl<'a> Round<'a> {
         scheduler.close().await;
         result?;
         if scheduler.is_superseded {
-            tracing::info!("restarting repair: more shards were lost");
+            tracing::info!("restarting the repair round: a newer cluster map shows more lost shards");
             return Ok(Outcome::Retry);
         }
         self.complete_slots(

@@ -202,7 +202,7 @@ impl Deliveries {
             WARNED.call_once(|| {
                 tracing::warn!(
                     %error,
-                    "failed to connect to a client's DC target; the gateway will send the data"
+                    "failed to connect to a client over the RDMA dynamically connected (DC) transport; the gateway will send the data instead"
                 );
             });
             tracing::debug!(%error, "failed to connect to a client's DC target");

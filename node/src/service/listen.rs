@@ -33,7 +33,7 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
         ));
     }
     if config.fabric.is_empty() {
-        return Err(StartError::Config("no fabric endpoint is configured"));
+        return Err(StartError::Config("no listen endpoint (`fabric`) is configured for the shard service"));
     }
     if config.staging_bytes < STAGING_BYTES_MIN {
         return Err(StartError::Config(
@@ -54,7 +54,7 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
     }
     if slots_message_bytes(config.slots_per_peer) > MESSAGE_BYTES_MAX {
         return Err(StartError::Config(
-            "too many staging slots per peer: their grants must fit in one 16 KiB message",
+            "too many staging slots per peer: the list of their addresses must fit in one 16 KiB message",
         ));
     }
     if (1..REPAIR_BYTES_MIN).contains(&config.repair.memory_bytes) {
@@ -133,7 +133,7 @@ impl Listeners {
         }
         if listener_set.endpoints.is_empty() {
             return Err(StartError::Config(
-                "the node could not listen on any of its fabric endpoints",
+                "the shard service could not listen on any of its configured endpoints",
             ));
         }
         Ok(listener_set)

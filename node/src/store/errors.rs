@@ -12,7 +12,7 @@ pub enum OpenError {
     /// is not mounted.
     #[error(
         "the directory has no superblock, although the cluster knows this disk: check that it is \
-         mounted. A wiped disk needs a new target id"
+         mounted. If the disk was wiped, add it again with a new target id"
     )]
     Missing,
     /// Creation failed because the directory is already initialised as a disk.

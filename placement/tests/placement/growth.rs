@@ -258,7 +258,7 @@ fn weight_or_rack_change_moves_few_slots() {
         slots_after * 10 < slots_before * 7,
         "{slots_before} slots became {slots_after}"
     );
-    assert_near_minimum(move_count, slots_before - slots_after, "half the weight");
+    assert_near_minimum(move_count, slots_before - slots_after, "after halving one disk's weight");
     let mut map = cluster(30, 3);
     map.nodes
         .get_mut(&NodeId(4))

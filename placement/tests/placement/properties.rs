@@ -307,12 +307,12 @@ fn rebalance_and_check(
         assert_eq!(
             slot.sources.contains(&slot_move.from),
             is_old_disk_in_map,
-            "{label}: a moved slot must list its old disk as a source, if that disk is still in \
+            "{label}: a moved slot must list its old disk as a previous disk, if that disk is still in \
              the map"
         );
         assert!(
             !slot.sources.contains(&slot.disk),
-            "{label}: a slot's current disk must not be among its sources"
+            "{label}: a slot's current disk must not be among its previous disks"
         );
     }
     let move_count = moves.len();
@@ -477,7 +477,7 @@ fn repeated_moves_list_each_source_once() {
     assert_eq!(
         groups[0].slots[0].sources,
         [],
-        "neither removed disks nor the slot's own disk are sources"
+        "the previous disks must include neither removed disks nor the slot's current disk"
     );
 }
 
@@ -505,7 +505,7 @@ fn slot_with_many_sources_is_not_moved_for_balance() {
     assert_eq!(
         diff(&groups, &rebalance(&groups, &map)).len(),
         slots_per_disk(&map, &groups)[&DiskId(3)],
-        "slots on a removed node must move regardless of their source count"
+        "slots on a removed node must move regardless of their number of previous disks"
     );
 }
 
@@ -743,7 +743,7 @@ fn single_disk_is_its_own_substitute_unless_avoided() {
     assert_eq!(
         substitutes(&map, PlacementGroupId(1), &shard_2, &[], 5),
         None,
-        "no such group"
+        "an unknown placement group must have no substitutes"
     );
     map.nodes
         .get_mut(&NodeId(0))

@@ -48,7 +48,7 @@ impl ExportBuffer {
         let region = pool.adopt(ReadOnlyMapping(self.0.clone()));
         // SAFETY: the only writer was `self`, which this method consumes.
         let Some(data) = (unsafe { region.frozen(0..region.bytes()) }) else {
-            unreachable!("a region contains its own range")
+            unreachable!("the range of a whole region is always in bounds")
         };
         Export {
             mapping: self.0,

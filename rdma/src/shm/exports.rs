@@ -62,7 +62,7 @@ impl ShmLink {
         });
         let (_, file) = export.ok_or_else(|| {
             io::Error::other(
-                "the shared memory's file descriptor did not arrive; check the limit on open files",
+                "did not receive the shared memory file descriptor from the peer; check the limit on open files",
             )
         })?;
         let mapping = PeerMapping::map(file.as_fd(), bytes)?;

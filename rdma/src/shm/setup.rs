@@ -185,7 +185,7 @@ fn map_exported_fds(
         <[OwnedFd; EXPORTED_FD_COUNT]>::try_from(exported_fds.0)
     else {
         return Err(ConnectError::Setup(
-            "expected three file descriptors (control block, pool and eventfd)",
+            "the shm setup message must carry three file descriptors (control block, pool and eventfd)",
         ));
     };
     let pool_bytes = usize::try_from(setup.pool_bytes)

@@ -497,7 +497,7 @@ fn try_read(link: &TcpLink, opener: &mut Option<Opener>, buffer: &mut [u8]) -> i
         tracing::warn!(
             connection = link.queue_pair.id,
             %error,
-            "closing a fabric connection: an encrypted record failed authentication (modified in transit)"
+            "closing a fabric connection: an encrypted record failed authentication; it may have been modified in transit"
         );
     }
     result

@@ -39,7 +39,7 @@ pub(crate) fn available() -> Result<(), Unavailable> {
         Ok(names) if !names.is_empty() => Ok(()),
         Ok(_) => Err(Unavailable::new("this machine has no RDMA device")),
         Err(error) => Err(Unavailable::new(format!(
-            "this machine has no RDMA device: {error}"
+            "this machine has no RDMA device (listing the devices failed: {error})"
         ))),
     }
 }
@@ -129,7 +129,7 @@ fn try_register_for_windows(
     let log_unsupported = |error: &io::Error| {
         tracing::info!(
             %error,
-            "the RDMA device does not support memory windows; registering memory for each grant"
+            "the RDMA device does not support memory windows; each grant will use its own memory registration instead"
         );
     };
     result.inspect_err(log_unsupported).ok()

@@ -53,7 +53,7 @@ pub enum EncryptionOffer {
 pub struct PlainTextRejected;
 
 impl PlainTextRejected {
-    pub(crate) const MESSAGE: &str = "one side requires encryption, but the other supports only plain text: it runs an older \
+    pub(crate) const MESSAGE: &str = "one side requires encryption, but the other supports only plain text: that side runs an older \
          version or has encryption set to never";
 }
 

@@ -84,7 +84,7 @@ impl Import {
                 versions: counted_versions,
                 ..progress.copied.clone()
             };
-            tracing::info!(bucket = %self.bucket.name, failed_keys = progress.failed_keys, "the import has copied the source");
+            tracing::info!(bucket = %self.bucket.name, failed_keys = progress.failed_keys, "finished copying the import's source bucket");
         }
         record_progress(&self.metadata, self.bucket.id, progress).await?;
         result

@@ -120,7 +120,7 @@ impl Import {
                             comparison.warnings.push(Problem {
                                 key: key.to_string(),
                                 version_id: id.to_string(),
-                                reason: format!("different {property}; kept, because a client has changed the key here"),
+                                reason: format!("different {property}; not updated, because a client has changed the key in this cluster"),
                             });
                         }
                         (&mut comparison.different_attributes, None)

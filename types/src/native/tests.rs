@@ -384,7 +384,7 @@ fn opener_accepts_each_frame_once() {
     assert!(opener.open(&frames[1]).is_ok());
     assert!(
         opener.open(&build_frame([8; 32], 2, b"hello")).is_err(),
-        "a reflected frame must fail with the other direction's key"
+        "a frame signed with the other direction's key must be rejected"
     );
 }
 
@@ -475,7 +475,7 @@ fn proofs_match_only_for_identical_inputs() {
     );
     assert!(
         !gateway_secrets.verify_client_proof(gateway_secrets.gateway_proof()),
-        "a reflected proof must be rejected"
+        "the gateway's own proof must not be accepted as a client proof"
     );
     for mismatched_secrets in [
         derive_secrets(

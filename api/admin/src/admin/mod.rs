@@ -194,7 +194,7 @@ async fn run_command(
     let context = caller::condition_keys(call, &directory(&config), &identity.principal);
     if !command.additional_actions.is_empty() && !iam::may_use_iam(call) {
         let message =
-            "User and federated sessions cannot manage users. Use an access key or a role.";
+            "Temporary credentials of a user or federated session cannot manage users. Use an access key or a role.";
         return Err(ApiError::new("AccessDenied", 403, message));
     }
     for action in command.additional_actions {

@@ -97,13 +97,13 @@ impl Replica {
         match operation {
             _ if PRECONDITION_HEADERS.into_iter().any(has_header) => Err(Rejection::new(
                 "InvalidRequest",
-                "A replica cannot have a precondition.",
+                "A replication request cannot have a precondition.",
             )),
             "PutObject" | "CreateMultipartUpload" => Ok("s3:ReplicateObject"),
             "DeleteObject" if !has_version_id => Ok("s3:ReplicateDelete"),
             _ => Err(Rejection::new(
                 "InvalidRequest",
-                "Only a new object, a new upload or a delete marker can be a replica.",
+                "Replication headers are allowed only on PutObject, CreateMultipartUpload, and DeleteObject without a version id.",
             )),
         }
     }

@@ -234,7 +234,7 @@ impl Sessions {
         };
         let closed_count = expired_connections.len() + expired_transfers.len();
         if closed_count > 0 {
-            tracing::debug!(closed = closed_count, "closed idle RDMA sessions");
+            tracing::debug!(closed = closed_count, "closed idle, expired or broken RDMA sessions");
         }
         has_sessions
     }

@@ -195,7 +195,7 @@ impl Handler {
         let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), log_delivery).await;
         if flush_result.is_err() || !logs.is_empty() {
             warn!(
-                "timed out storing bucket access logs at shutdown; the most recent requests are missing \
+                "failed to store all bucket access logs at shutdown; the most recent requests are missing \
                  from the logs"
             );
         }

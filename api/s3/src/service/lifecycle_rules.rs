@@ -94,7 +94,7 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
         (None, Some(input)) => parse_filter(input)?,
         _ => {
             return Err(malformed_xml(
-                "a rule must have a Filter, which may be empty",
+                "a rule must have a Filter (which may be empty) or a top-level Prefix, but not both",
             ));
         }
     };

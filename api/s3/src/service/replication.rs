@@ -85,7 +85,7 @@ impl Operations {
         let level = self.backend.feature_level();
         if level < REMOTES_LEVEL {
             return Err(OpError::LevelTooLow(format!(
-                "Replication needs feature level {REMOTES_LEVEL}, but the cluster is at level \
+                "Replication requires feature level {REMOTES_LEVEL}, but the cluster is at level \
                  {level}. Retry after the upgrade."
             ))
             .into());
@@ -105,7 +105,7 @@ impl Operations {
             .is_err()
         {
             let message = format!(
-                "Replicating to {destination} requires the action {USE_REMOTE_ACTION} on {arn}."
+                "Replicating to {destination} requires permission for {USE_REMOTE_ACTION} on {arn}."
             );
             return Err(Rejection::new("AccessDenied", message));
         }

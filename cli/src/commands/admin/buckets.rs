@@ -134,7 +134,7 @@ async fn list(session: &Session) -> Result<()> {
         let versioning = match config.bucket_settings(bucket.id).versioning {
             _ if bucket.state == BucketState::Closing => "being removed",
             Versioning::Off => "-",
-            Versioning::Enabled => "kept",
+            Versioning::Enabled => "enabled",
             Versioning::Suspended => "suspended",
         };
         let (name, created) = (bucket.name.to_string(), iso_date(bucket.created_ms));

@@ -90,7 +90,7 @@ fn print_defaults(session: &Session, defaults: BucketDefaults) {
     };
     let make_row = |name: &str, value: &str| vec![name.to_owned(), value.to_owned()];
     session.table(
-        &["new buckets", ""],
+        &["default for new buckets", ""],
         &[
             make_row("object ownership", defaults.object_ownership.name()),
             make_row("public access block", public_access_block_text),

@@ -90,7 +90,7 @@ async fn encrypt_objects(
             if let Some(failure) = failure {
                 noteln!(
                     session,
-                    "{} (version {}): {failure}",
+                    "failed to encrypt {} (version {}): {failure}",
                     version.key,
                     version.attributes.id
                 );

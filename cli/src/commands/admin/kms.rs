@@ -217,7 +217,7 @@ async fn list_keys(session: &Session) -> Result<()> {
                     .unwrap_or_default()
                     .saturating_sub(cluster_time_s);
                 format!(
-                    "deleted in {}",
+                    "to be deleted in {}",
                     tenfour_report::units::format_elapsed(remaining_s)
                 )
             }
@@ -338,13 +338,13 @@ async fn schedule_key_deletion(
     noteln!(
         session,
         "All versions of every object encrypted with the key {id} will become permanently \
-         unreadable in {waiting_period}. After that, the key cannot be recovered. `tenfour admin kms usage {id}` \
+         unreadable in {waiting_period}. Once deleted, the key cannot be recovered. `tenfour admin kms usage {id}` \
          counts these objects."
     );
     if id == DEFAULT_KEY_ID {
         noteln!(
             session,
-            "This is the SSE-S3 key: it protects all encrypted objects that did not specify a key."
+            "This is the SSE-S3 key: it protects every encrypted object that was stored without naming a key."
         );
     }
     if !buckets.is_empty() {

@@ -247,7 +247,7 @@ async fn verify_all_shards(session: &Session, fabric: Fabric) -> Result<()> {
     outln!(
         session,
         "{stripes} stripes; {intact_stripe_count} with all shards intact; the most degraded is missing \
-         {max_missing}"
+         {max_missing} shards"
     );
     session.set_result(
         json!({ "stripes": stripes, "full_width_stripes": intact_stripe_count, "max_missing_shards": max_missing }),

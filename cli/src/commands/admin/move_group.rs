@@ -174,7 +174,7 @@ fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&L
         "spread": locations.is_some_and(|locations| locations.is_auto_spread_enabled),
     }));
     let rows: Vec<_> = status.groups().map(format_row).collect();
-    session.table(&["group", "leader", "replicas", "learning"], &rows);
+    session.table(&["group", "leader", "replicas", "learners"], &rows);
     match locations.is_some_and(|locations| locations.is_auto_spread_enabled) {
         true => {
             outln!(

@@ -259,7 +259,7 @@ async fn fetch_usage(
 }
 
 fn format_usage_with_limit(usage: String, limit: Option<String>) -> String {
-    format!("{usage} of {}", limit.unwrap_or_else(|| "any".to_owned()))
+    format!("{usage} of {}", limit.unwrap_or_else(|| "unlimited".to_owned()))
 }
 
 fn usage_json((kind, name): (&str, &str), usage: Usage, quota: Quota) -> Value {

@@ -118,7 +118,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .map_err(|error| with_retry_hint(&error))?;
             outln!(
                 session,
-                "replica {new_replica} has replaced {old_replica} as a voter; the old replica can be stopped in a \
+                "replica {new_replica} has replaced {old_replica} as a voter; the old replica can be stopped after one \
                  minute\n{ADDRESS_UPDATE_NOTE}"
             );
         }
@@ -156,7 +156,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             change_voters(&metadata, None, Some(replica)).await?;
             outln!(
                 session,
-                "replica {replica} was removed, and can be stopped in a \
+                "replica {replica} was removed, and can be stopped after one \
                  minute\n{ADDRESS_UPDATE_NOTE}"
             );
         }

@@ -59,7 +59,7 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     if !down_nodes.is_empty() {
         outln!(
             session,
-            "these nodes are down, and will scrub when they return: {}",
+            "these nodes are down, and will be scrubbed when they are back up: {}",
             down_nodes.join(", ")
         );
     }

@@ -38,7 +38,7 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
     let metadata = session.metadata().await?;
     if arguments.cancel {
         commit_cluster_command(&metadata, ClusterCommand::CancelSplit).await?;
-        outln!(session, "the split is cancelled");
+        outln!(session, "cancelled the split");
         return Ok(());
     }
     if let Some(max_objects) = arguments.max_objects {
@@ -74,8 +74,8 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
             session,
             "half of the keys of metadata group {}{size_note} would move to a new group on the \
              same replicas. Each replica first copies the group, which doubles the group's disk \
-             usage; clients are not affected. The split cannot be undone once the keys are \
-             divided. To start, add --yes",
+             usage; clients are not affected. The split cannot be undone once the keys have been \
+             moved. To start, add --yes",
             group.0
         );
         return Ok(());

@@ -47,7 +47,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             // A token gives access to the cluster key, which bypasses every policy. No policy may
             // therefore grant the right to create a token.
             if !session.caller().is_root {
-                bail!("only root, with its own keys, may create a join token");
+                bail!("only root may create a join token; use root's own access key");
             }
             let (token, current_time_ms) = (
                 JoinToken::new(&cluster_config.cluster_key()?, rand::random()),

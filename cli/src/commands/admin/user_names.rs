@@ -40,7 +40,7 @@ fn access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
         }
         1 => {}
         _ => bail!(
-            "several users are named {name_or_key}: give one of their access keys, {}",
+            "several users are named {name_or_key}: specify one of their access keys instead: {}",
             keys.join(", ")
         ),
     }
@@ -67,7 +67,7 @@ pub(super) fn single_access_key(config: &Config, name_or_key: &str) -> Result<St
     match &access_keys(config, name_or_key)?[..] {
         [key] => Ok(key.clone()),
         keys => bail!(
-            "{name_or_key} has several access keys: give one of {}",
+            "{name_or_key} has several access keys: specify one of {}",
             keys.join(", ")
         ),
     }

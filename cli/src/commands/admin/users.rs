@@ -414,7 +414,7 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
     commit_identity_change(&metadata, |config| {
         let existing_user = find_user(config, access_key)?;
         if existing_user.root && !session.caller().is_root {
-            bail!("only root, with its own keys, may change root's secret key");
+            bail!("only root may change root's secret key; use root's own access key");
         }
         reject_deleted_key(config, access_key)?;
         if existing_user.secret_key == secret_key {
@@ -506,7 +506,7 @@ fn reject_deleted_key(config: &Config, access_key: &str) -> Result<()> {
         .filter(|user| user.is_retired_key(access_key))
     {
         bail!(
-            "the access key {access_key} was deleted, and is kept only as its user's id; create a new \
+            "the access key {access_key} was deleted, and remains only as the user's owner id; create a new \
              one with `aws iam create-access-key --user-name {}`",
             user.entity.name
         );

@@ -157,12 +157,12 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         if cancelled_settings.is_some() {
             outln!(
                 session,
-                "keys that clients deleted since the cancelled import started are not copied"
+                "an earlier import was cancelled; keys that clients have deleted since it started will not be copied"
             );
         } else if existing_bucket.is_some() {
             outln!(
                 session,
-                "the bucket already existed: keys that were deleted from it earlier are copied if the source has them"
+                "the bucket already existed: keys that were deleted from it earlier will reappear if the source has them"
             );
         }
         outln!(

@@ -52,7 +52,7 @@ pub struct JoinArguments {
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
     roles: Vec<String>,
     /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the same as on all nodes].
-    #[arg(long, value_name = "FOLDERS", value_delimiter = ',')]
+    #[arg(long, value_name = "DIRS", value_delimiter = ',')]
     disks: Vec<String>,
     /// Capacity to use on each disk, such as 18TiB [default: the same as on all nodes].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_capacity)]
@@ -197,7 +197,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .filter(|_| needs_master_key && bundle.master_key.is_none());
     if let Some(key_file) = &missing_master_key_file {
         output.print(&format!(
-            "first copy the master key file {} from another gateway's host: none of the metadata hosts has it",
+            "before starting the gateway, copy the master key file {} from another gateway's host: none of the metadata hosts has it",
             key_file.display()
         ));
     }
@@ -292,11 +292,11 @@ fn print_next_steps(
     {
         Ok(Some(replaced_id)) => {
             output.print(&format!(
-                "once it is running, this host's metadata replica replaces replica {replaced_id} as a voter"
+                "once this host's metadata replica is running, it replaces replica {replaced_id} as a voter"
             ));
         }
         Ok(None) => output.print(&format!(
-            "once it is running, make this host's metadata replica a voter:\n  tenfour admin replica add \
+            "once this host's metadata replica is running, make it a voter:\n  tenfour admin replica add \
              {} --config {config_path}",
             shared_config.replica_address(host)
         )),

@@ -80,7 +80,7 @@ impl RemoteCommand {
         );
         let message = match (body["code"].as_str(), body["message"].as_str()) {
             (Some("NotFound"), _) => {
-                format!("the gateway at {endpoint} does not have this command: upgrade it")
+                format!("the gateway at {endpoint} does not support this command: upgrade the gateway")
             }
             (Some(code), Some(message)) => format!("{code}: {message}"),
             _ => format!("{endpoint} responded with {status}: {text}"),

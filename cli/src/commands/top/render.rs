@@ -27,11 +27,11 @@ pub(super) fn print(session: &Session, rates: &Rates) {
         session.table(
             &[
                 "operation",
-                "req/s",
-                "errors",
-                "first byte ms",
-                "p99",
-                "total p99",
+                "requests/s",
+                "errors/s",
+                "first byte p50 ms",
+                "first byte p99 ms",
+                "total p99 ms",
                 "in/s",
                 "out/s",
             ],

@@ -193,7 +193,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
         })
         .flat_map(|parent| ["disk-1", "disk-2"].map(|disk| parent.join(disk)))
         .collect();
-    wait_until("all disks have the new topology", || {
+    wait_until("the topology saved on every disk lists replica 7", || {
         let mut topologies = disks.iter().map(|disk| read_topology_in(disk, CLUSTER));
         topologies.all(|topology| {
             topology.is_some_and(|topology| {

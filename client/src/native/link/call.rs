@@ -161,7 +161,7 @@ impl Call {
     fn to_send_failure(&self, error: OperationError) -> Failure {
         match error {
             OperationError::MessageTooLong => Failure::not_applied(Error::Buffer(
-                "the request's names and headers exceed the maximum message size",
+                "the request's bucket name, key and headers exceed the maximum message size",
             )),
             OperationError::LocalProtection => {
                 Failure::not_applied(Error::Buffer("the buffer belongs to another client"))

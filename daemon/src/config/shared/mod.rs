@@ -345,7 +345,7 @@ impl SharedConfig {
                     .map(|host| host.name.as_str())
                     .collect();
                 bail!(
-                    "no host is named {name:?} in the configuration file: select one with --host ({} …)",
+                    "no host is named {name:?} in the configuration file: select a host with --host (its hosts include {})",
                     known_names.join(", ")
                 )
             }

@@ -80,7 +80,7 @@ impl IsaL {
         };
         let (encode_data, init_tables) = symbols.ok_or_else(|| {
             load_error(format!(
-                "the library must export {encode_symbol}, and also {}",
+                "missing symbol: the library must export {encode_symbol} and an init function ({})",
                 init_symbols.join(" or ")
             ))
         })?;

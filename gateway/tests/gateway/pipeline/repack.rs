@@ -80,7 +80,7 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     let moved_count = repack(&gateway).await;
     assert!(
         moved_count >= 20 && moved_count.is_multiple_of(10),
-        "repacking moved {moved_count} of 36 objects; expected at least 20, in stripes of ten"
+        "repacking moved {moved_count} of 36 objects; expected at least 20, and a multiple of ten (objects per stripe)"
     );
     wait_for_stripe_count(&cluster, 36 - moved_count + moved_count / 10).await;
     assert_eq!(

@@ -475,7 +475,7 @@ pub async fn assert_reads_back(gateway: &Gateway, key: &str, body: &[u8]) {
         .unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(
         actual == body,
-        "{key}: stored {} bytes, read back {} different bytes",
+        "{key}: the data read back differs from the data stored ({} bytes stored, {} bytes read)",
         body.len(),
         actual.len()
     );

@@ -370,7 +370,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 .unwrap();
             assert!(
                 get_result.buffer[..] == bytes[start..end],
-                "{range:?}, with a negotiated transfer"
+                "{range:?}, with the hipObject protocol"
             );
         }
         let error_message = |error: TokenCallError| error.to_string();

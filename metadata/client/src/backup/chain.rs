@@ -304,7 +304,7 @@ mod tests {
         assert!(Backup::from_bytes(&incremental.to_bytes()).unwrap() == incremental);
         assert!(
             Catalogue::from_bytes(&incremental.to_bytes()).is_err(),
-            "earlier versions must not accept the new format"
+            "earlier releases must not accept the new format"
         );
     }
 }

@@ -451,7 +451,7 @@ enum MemberError {
          replica`"
     )]
     UnknownAddress(u64),
-    #[error("replica {0} has left the cluster: move its directory aside so that it can rejoin")]
+    #[error("replica {0} has left the cluster: to let it rejoin, rename its data directory so that it starts empty")]
     Removed(u64),
     #[error("found replica {actual_id} at {address}, expected replica {id}")]
     WrongReplica {

@@ -167,7 +167,7 @@ fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
         {
             tracing::warn!(
                 id,
-                "rejected a metadata replica as a peer: it lost its store and restarted with its old id"
+                "treating a metadata replica as a client instead of a Raft peer: it lost its store and restarted with its old id"
             );
             Role::Client
         }

@@ -278,7 +278,7 @@ async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &Clu
             %group,
             objects = object_count,
             objects_max,
-            "splitting a metadata group that exceeds the object limit"
+            "splitting a metadata group whose object count exceeds the split threshold"
         );
         commit_cluster_command(metadata, ClusterCommand::SplitGroup { group }).await;
     }

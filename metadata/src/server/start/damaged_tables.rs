@@ -103,7 +103,7 @@ pub(in crate::server) fn explain_failure(core: &ReplicaCore, reason: String) -> 
     let recovery_advice = match core.peers.len() {
         1 => DAMAGED_TABLES_HELP,
         _ => {
-            "The replica will fetch them from the other replicas when it restarts, once a majority is \
+            "The replica will fetch the tables from the other replicas when it restarts, once a majority is \
              reachable"
         }
     };

@@ -50,7 +50,7 @@ pub enum StartError {
     /// Bootstrap was requested, but a cluster already exists.
     #[error(
         "cannot bootstrap a new cluster: replica {peer} at {address} already belongs to a cluster. \
-         Start without bootstrap, or give the replicas new directories"
+         Remove `bootstrap = true`, or give all replicas empty data directories"
     )]
     ClusterExists {
         /// The replica that belongs to the existing cluster.
@@ -79,7 +79,7 @@ pub enum StartError {
     NoRootUser,
     /// This replica's id belongs to a cluster member, but its store is missing.
     #[error(
-        "replica {id} is a member of the cluster, but this directory is empty: its store was \
+        "replica {id} is a member of the cluster, but its data directory is empty: its store was \
          lost. If the store cannot be recovered, {REJOIN_HELP}"
     )]
     LostStore { id: u64 },
@@ -89,7 +89,7 @@ pub enum StartError {
     /// The cluster's stores may contain data that this version cannot read.
     #[error(
         "the cluster is at feature level {cluster_level}, but this process supports only level \
-         {max_level}: run a newer version of tenfour. Nothing was changed"
+         {max_level}: run a newer version of tenfour. No data was modified"
     )]
     UnsupportedFeatureLevel {
         /// The cluster's feature level.

@@ -100,7 +100,7 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
     {
         tracing::warn!(
             %error,
-            "failed to record the configured replica id in the directory: keep `replace_lost` set"
+            "failed to record the configured replica id in the data directory; so that the replica can restart, keep `replace_lost` set"
         );
     }
     set_replica_id(config, stored_id);
@@ -152,8 +152,8 @@ async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartE
         if Instant::now() > deadline {
             return Err(StartError::PeersUnreachable(format!(
                 "the store of replica {} was lost, and the other replicas have no majority: \
-                 {quorum_problem}. Start them; if they are permanently lost, a surviving replica can \
-                 continue alone: run `tenfour admin restore-metadata --from-replica FOLDER` on \
+                 {quorum_problem}. Start the other replicas; if they are permanently lost, a surviving replica can \
+                 continue alone: run `tenfour admin restore-metadata --from-replica DIR` on \
                  its host",
                 config.id
             )));

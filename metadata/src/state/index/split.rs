@@ -329,7 +329,7 @@ pub(super) fn check_slots(
         Ok(())
     } else {
         Err(malformed(
-            "the split's slot assignment has the wrong number of key slots",
+            "the assignment of key slots to metadata groups has the wrong length",
         ))
     }
 }

@@ -22,7 +22,7 @@ fn duplicate_commit_after_another_put_applies_once() {
     assert_eq!(
         replica.object("k"),
         Some((id(2, 1), 200)),
-        "the second PUT should remain"
+        "the key should still have the second PUT's object"
     );
     assert_eq!(
         replica.table, table_before,
@@ -51,7 +51,7 @@ fn repeated_command_returns_original_reply() {
     assert_eq!(
         replica.run(id(1, 2), rejected_put),
         Err(IndexRejection::PreconditionFailed),
-        "the rejection should have been recorded"
+        "a duplicate should get the recorded rejection, although the precondition now holds"
     );
     assert_eq!(replica.object("k"), None);
     assert_eq!(
@@ -149,7 +149,7 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
     assert_eq!(
         replica.apply(&put_envelope(id(1, 8), "k", 5, etag(1))),
         Ok(IndexDone::Done),
-        "the reply at the watermark should still be recorded"
+        "the reply for the command id equal to the watermark should not have been pruned"
     );
     let mut late_put = put_envelope(id(1, 11), "k", 5, etag(1));
     if let IndexCommand::PutObject {
@@ -161,7 +161,7 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
     }
     assert!(
         matches!(replica.apply(&late_put), Err(IndexRejection::Malformed(_))),
-        "a stripe below the watermark should be rejected"
+        "a stripe whose id is below the watermark should be rejected"
     );
     // Publishing a lower watermark changes nothing.
     let table_before = replica.table.clone();
@@ -244,7 +244,7 @@ fn inconsistent_commands_are_rejected() {
             |manifest, _| manifest.version = id(9, 9),
         ),
         (
-            "a manifest size that differs from the extents",
+            "a manifest size that differs from the total size of the extents",
             |manifest, _| manifest.size += 1,
         ),
         ("a missing stripe", |_, stripes| stripes.clear()),
@@ -257,10 +257,10 @@ fn inconsistent_commands_are_rejected() {
         ("a stripe of another lease", |_, stripes| {
             stripes[0].id.lease = LeaseId(2);
         }),
-        ("an unused stripe", |_, stripes| {
+        ("a stripe that no extent references", |_, stripes| {
             stripes.push(stripe(id(1, 50), 0, 5).0);
         }),
-        ("an extent beyond its stripe", |_, stripes| {
+        ("an extent that ends beyond its stripe's data", |_, stripes| {
             stripes[0].data_bytes -= 1;
         }),
         ("an empty list of parts", |manifest, _| {
@@ -408,7 +408,7 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
     assert_eq!(
         commit_and_get_overrides(5, 9, Vec::new()),
         [],
-        "a commit needs no overrides if its map is newer than the metadata group's"
+        "a commit should get no overrides if its map epoch is newer than any that the metadata group knows"
     );
     let command_overrides = vec![
         Override {
@@ -518,6 +518,6 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
             replica.apply(&conflicting_put),
             Err(IndexRejection::Malformed(_))
         ),
-        "a stripe with different digests should be rejected"
+        "a stripe whose digests differ from those in its stored row should be rejected"
     );
 }

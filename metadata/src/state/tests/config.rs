@@ -448,7 +448,7 @@ fn config_pages_and_updates_are_limited_in_size() {
     }
     assert!(
         config == *current_config && page_count == 4,
-        "4 pages should reproduce the config; read {page_count} pages"
+        "reading all pages should reproduce the config and take 4 pages; took {page_count}"
     );
 
     let (mut config, mut batch_count) = (Config::clone(&initial_config), 0);
@@ -461,7 +461,7 @@ fn config_pages_and_updates_are_limited_in_size() {
     }
     assert!(
         config == *current_config && batch_count >= 3,
-        "at least 3 batches should reproduce the config; read {batch_count} batches"
+        "applying all updates should reproduce the config and take at least 3 batches; took {batch_count}"
     );
 }
 

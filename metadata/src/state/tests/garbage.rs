@@ -195,7 +195,7 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
     assert_eq!(
         set_mark(None, second_mark),
         Ok(ClusterSuccess::StateMark(first_mark)),
-        "the first of several concurrent marks should win"
+        "a second attempt to set the initial mark should return the first mark"
     );
     assert_eq!(
         set_mark(Some(9), second_mark),
@@ -237,7 +237,7 @@ fn pending_release_becomes_releasable_once_all_watermarks_pass_it() {
     assert_eq!(
         pending_release(&replica),
         blocked_release,
-        "the release should wait, because the other lease's gateway may still be reading the object"
+        "the data should not be freed yet, because the other lease's gateway may still be reading the object"
     );
     replica.publish_watermark(2, 0, delete_index).unwrap();
     let mut batch_count = 0;
@@ -254,7 +254,7 @@ fn pending_release_becomes_releasable_once_all_watermarks_pass_it() {
     }
     assert!(
         (2..9).contains(&batch_count),
-        "900 stripes should be released in batches: {batch_count}"
+        "900 stripes should be freed in 2 to 8 batches, but it took {batch_count}"
     );
     assert_eq!(replica.live_bytes(), []);
 }

@@ -180,7 +180,7 @@ fn stale_or_invalid_slot_move_has_no_effect() {
     assert_eq!(
         load_map(&group_0).groups,
         map_after.groups,
-        "an unrepaired slot should not move again"
+        "a slot should not move again until its previous move is complete"
     );
 }
 

@@ -83,13 +83,13 @@ fn release_work_is_bounded_per_command_and_keeps_up_without_watermarks() {
     assert_eq!(
         replica.readable_bytes("huge", id(1, 1)),
         None,
-        "a partly released version should be unreadable"
+        "a version whose data is partly freed should be unreadable"
     );
     let remaining_stripes = replica.row_count(Space::Stripes);
     assert_eq!(
         remaining_stripes,
         4000 - 256,
-        "one command should release 256 stripes"
+        "one command should free 256 stripes"
     );
     replica.publish_watermark(1, 0, log_index).unwrap();
     assert_eq!(replica.row_count(Space::Stripes), remaining_stripes - 256);

@@ -177,7 +177,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     assert_eq!(
         replica.object("k"),
         Some((id(1, 1), small_object_bytes)),
-        "the version should be unchanged"
+        "a repack should not change the object's version"
     );
     assert_eq!(
         replica.live_bytes().len(),
@@ -205,7 +205,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     assert_eq!(
         replica.run(id(1, 4), repack),
         Err(IndexRejection::PreconditionFailed),
-        "a repack of a replaced object should fail"
+        "a repack of an object that has since been overwritten should fail"
     );
     replica.release_all();
     assert_eq!(

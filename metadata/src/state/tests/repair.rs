@@ -73,7 +73,7 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
     assert_eq!(
         replace_disk(&mut group_0, 5, 5),
         first_replacement,
-        "the same replacement id should be returned until the disk registers"
+        "the same new disk id should be returned until the node registers that disk"
     );
     let other_replacement = replace_disk(&mut group_0, 6, 6);
     assert_ne!(other_replacement, first_replacement);
@@ -362,7 +362,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),
         [(stripe_id(1), vec![4])],
-        "the override of slot 3 should be cleared, since that slot has not moved since epoch 4"
+        "the override of shard 3 should be cleared, because its slot has not moved since epoch 4"
     );
 }
 

@@ -133,7 +133,7 @@ pub(super) fn trim_until_done(replica: &mut Replica) {
             .unwrap();
         assert_consistent(replica);
     }
-    panic!("trimming did not finish");
+    panic!("the rows that belong to the other group were not all removed after 1,000 `Trim` commands");
 }
 
 #[test]
@@ -426,6 +426,6 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
     assert_eq!(parent.apply(&envelope), Err(IndexRejection::KeyMoved));
     assert!(
         child.apply(&envelope).is_ok(),
-        "the child should accept the same command id"
+        "the child should accept the command that the parent rejected, under the same id"
     );
 }

@@ -122,7 +122,7 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     assert_eq!(
         std::fs::read_dir(blob_dir).map_or(0, Iterator::count),
         0,
-        "sled should have stored no value as a blob"
+        "sled should not have stored any value in a separate blob file"
     );
 }
 

@@ -269,7 +269,7 @@ fn quota_shares_need_latest_revision_and_are_removed_with_bucket() {
     assert_eq!(
         group_0.run(distribute_quota(old_quota, bucket, 0, 100)),
         Err(ClusterRejection::QuotaChanged),
-        "a distribution of the old quota should be rejected"
+        "shares computed from the old quota should be rejected"
     );
     assert_eq!(
         group_0.run(distribute_new_quota(bucket, 0, 5)),

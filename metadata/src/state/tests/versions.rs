@@ -1485,7 +1485,7 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     }
     assert!(
         replica.row_count(Space::ReplacedVersions) > 1,
-        "the watermark should not have released everything"
+        "the watermark commands should not have freed both deleted objects"
     );
     for sequence in 5..40 {
         replica.run(id(1, sequence), put(sequence, "b")).unwrap();

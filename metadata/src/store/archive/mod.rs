@@ -271,7 +271,7 @@ mod tests {
         let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         assert!(
             read_indexes(&archive, 10, 100).is_empty(),
-            "the end of the log is unknown until the first append"
+            "nothing should be readable before the first append, because the archive's end index is unknown"
         );
         archive.append(&[entry(35, 10), entry(36, 10), entry(37, 10)]);
         assert_eq!(

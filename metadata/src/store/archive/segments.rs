@@ -190,7 +190,7 @@ impl Segments {
         {
             tracing::warn!(
                 %error,
-                "failed to remove a Raft log archive segment; the file stays until the next restart"
+                "failed to remove a Raft log archive segment; removal will not be retried until the process restarts"
             );
         }
         inventory.bytes -= inventory

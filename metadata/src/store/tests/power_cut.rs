@@ -233,7 +233,7 @@ fn acknowledged_entries_survive_power_cut() {
             let first_index = state.last_purged_log_id.map_or(0, |id| id.index + 1);
             assert!(
                 first_index <= last_acked_index,
-                "group {group}: {first_index} entries were purged, but the last acknowledged one is \
+                "group {group}: the log was purged below index {first_index}, but the last acknowledged index is \
                  {last_acked_index}"
             );
             for index in first_index..=last_acked_index {

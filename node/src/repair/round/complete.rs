@@ -98,7 +98,7 @@ impl Round<'_> {
                 let stuck_slot_count = weakened_stripes.len() - deferred_slots.len();
                 tracing::warn!(
                     slots = stuck_slot_count,
-                    "marking placement group slots as repaired although this reduces fault tolerance: some shards have not returned to \
+                    "marking placement group slots as repaired although this reduces fault tolerance: some misplaced shards have not returned to \
                      their assigned disks"
                 );
             }

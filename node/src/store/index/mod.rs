@@ -59,7 +59,7 @@ const DAMAGED_SHARDS_MAX: usize = 64 << 10;
 const DAMAGED_INDEXES_MAX: u32 = 8;
 
 /// Logged, with the reason, when an index must be rebuilt.
-pub(super) const REBUILD_MESSAGE: &str = "the disk's shard index is damaged or missing; rebuilding it from the shards on the disk, with no loss of \
+pub(super) const REBUILD_MESSAGE: &str = "the disk's shard index is damaged or missing; rebuilding it from the disk's segment files, with no loss of \
      data";
 
 pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;

@@ -52,7 +52,7 @@ fn stale_epoch_is_rejected_after_slot_move_and_node_marked_out_serves_nothing() 
         assert_eq!(
             client.store(2, shard_bytes).await,
             Ok(()),
-            "an old epoch should be accepted while no slot has moved"
+            "an old epoch should be accepted while no placement group slot has moved"
         );
         node.set_map(&map_at_epoch(3, DiskId(99), NodeState::Up));
         assert_eq!(

@@ -26,13 +26,13 @@ fn group_flush_precedes_every_acknowledgement() {
         assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
         assert!(
             fixture.disk.write_and_flush_counts().1 > previous_flush_count,
-            "a store was acknowledged without a flush"
+            "a shard write was acknowledged without a flush"
         );
     }
     assert_eq!(
         disk_store.status().flushes - initial_flush_count,
         20,
-        "sequential stores should take one flush each"
+        "sequential shard writes should take one flush each"
     );
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(20),

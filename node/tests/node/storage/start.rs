@@ -139,7 +139,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
         assert!(stored_count < 40);
         for seed in [0, 5] {
             let label =
-                format!("{writes_before_failure} writes, {stored_count} shards, seed {seed}");
+                format!("failure after {writes_before_failure} writes, {stored_count} shards, seed {seed}");
             let mut restarted_fixture = Fixture {
                 disk: fixture.disk.clone(),
                 ..Fixture::new()

@@ -71,7 +71,7 @@ async fn decrypt_writes(data: &mut [u8], writes: Vec<EncryptedWrite>) {
         bytes_since_yield += write.bytes();
         if !write.open(data) {
             tracing::warn!(
-                "an encrypted RDMA WRITE from a peer failed authentication: the data was modified in transit"
+                "an encrypted RDMA WRITE from a peer failed authentication: the data was modified in transit, and has been replaced with zeros"
             );
         }
         if bytes_since_yield >= DECRYPT_YIELD_BYTES {

@@ -92,7 +92,7 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         _ => std::str::from_utf8(xml).ok().map(Cow::Borrowed),
     };
-    text.ok_or_else(|| malformed_xml_error("the document is not valid UTF-8"))
+    text.ok_or_else(|| malformed_xml_error("the document is not valid UTF-8 or UTF-16"))
 }
 
 /// Resolves one of the five predefined entities or a numeric reference, including characters that

@@ -140,7 +140,7 @@ impl BundleRoute {
         let domain = self.operations.domain.as_deref();
         let (bucket, _) = host::bucket_and_path(&request.headers, &request.uri, domain)
             .ok_or_else(|| {
-                errors::rejection(S3ErrorCode::InvalidBucketName, "A bundle needs a bucket.")
+                errors::rejection(S3ErrorCode::InvalidBucketName, "A bundle request must name a valid bucket.")
             })?;
         let expected_owner = joined_values(&request.headers, "x-amz-expected-bucket-owner");
         let access = requester.access_request(bucket.clone(), expected_owner.as_deref());
@@ -207,8 +207,8 @@ impl BundleRoute {
             .await
             {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(%bucket, %error, "a bundle ended early"),
-                Err(_) => tracing::info!(%bucket, "a bundle exceeded its time limit"),
+                Ok(Err(error)) => tracing::debug!(%bucket, %error, "bundle response aborted before the archive was complete"),
+                Err(_) => tracing::info!(%bucket, "bundle response timed out and was aborted"),
             }
         });
         Ok(response)

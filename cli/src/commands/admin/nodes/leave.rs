@@ -43,7 +43,7 @@ pub(super) async fn remove(
         remove_node(dir, node_id)?;
         outln!(
             session,
-            "its process has been stopped; {} can be deleted",
+            "the node's process has been stopped; its directory {} can be deleted",
             node_dir(dir, node_id).display()
         );
     }

@@ -51,9 +51,9 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
             format!("{} ago", format_age_since(backup.catalogue.created_ms)),
             ByteSize(backup.catalogue.bytes()).to_string(),
             if backup.is_full() {
-                "all".to_owned()
+                "full backup".to_owned()
             } else {
-                format!("changes since {}", backup.parent)
+                format!("changes since backup {}", backup.parent)
             },
             match chains.chain_to(entry.number) {
                 Ok(_) => "whole".to_owned(),
@@ -84,7 +84,7 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
     };
     session.set_result(backups.iter().map(backup_json).collect());
     let rows: Vec<Vec<String>> = backups.iter().map(format_row).collect();
-    session.table(&["backup", "taken", "", "size", "holds", "state"], &rows);
+    session.table(&["backup", "taken", "", "size", "contents", "state"], &rows);
 }
 
 /// Selects the newest restorable backup that matches the filter, and returns its chain: the backup

@@ -88,7 +88,7 @@ fn check_status(
         ),
         SourceKind::Replica if has_majority_with_extra_voters(1) => bail!(
             "replica {replica_ids} is responding and forms a majority with this one, so nothing is \
-             lost. Start this replica unchanged"
+             lost. Start this replica unchanged, without restoring"
         ),
         SourceKind::Backup => bail!(
             "replica {replica_ids} is responding, and is newer than any backup. Restore from it by \
@@ -114,7 +114,7 @@ pub(super) fn reject_if_behind(
         if let Some(newer_replica) = responding_replicas.iter().find(is_ahead) {
             bail!(
                 "replica {} is responding, and is ahead of this one in metadata group {group}. \
-                 Restore from it on its host, or stop it first",
+                 Run the restore on that replica's host instead, or stop it first",
                 newer_replica.replica
             );
         }

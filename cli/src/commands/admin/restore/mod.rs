@@ -153,7 +153,7 @@ impl RestoreJob {
         {
             outln!(
                 self.session,
-                "an earlier restore was interrupted after all replicas were built; finishing it \
+                "an earlier restore was interrupted after all replicas were built; finishing that restore \
                  instead of starting over"
             );
             self.install_replicas(
@@ -370,7 +370,7 @@ impl RestoreJob {
             match &self.disk_source {
                 DiskSource::Nodes(addresses) => bail!(
                     "none of the {} nodes returned its disks' contents; check that they are \
-                     running. Without the metadata service, a node starts serving its backups ten seconds \
+                     running. While the metadata service is down, a node serves its backups only from ten seconds \
                      after it starts",
                     addresses.len()
                 ),

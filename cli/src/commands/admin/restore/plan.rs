@@ -156,7 +156,7 @@ pub(super) async fn for_multi_host_cluster(
     }
     if !arguments.disk_dirs.is_empty() && arguments.from_replica.is_none() {
         bail!(
-            "--into DIR is required: the directory in which to create the replicas' data \
+            "--targets requires --into DIR: the directory in which to create the replicas' data \
              directories, to be copied to their machines"
         );
     }
@@ -188,7 +188,7 @@ pub(super) async fn for_multi_host_cluster(
         },
     )]);
     job.next_steps =
-        "start this replica (`systemctl start tenfour@meta`), then start the others with empty \
+        "start this replica (`systemctl start tenfour@meta`), then start the other replicas with empty \
          directories and `replace_lost = true` in the `meta` options; they join automatically. \
          Until then, this replica holds the only copy of the metadata"
             .to_owned();

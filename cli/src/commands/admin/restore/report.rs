@@ -95,7 +95,7 @@ pub(super) fn print_comparison(
         );
     }
     if unreadable_count + newer_count > 0 {
-        outln!(session, "their ids are in {}", mismatch_log_path.display());
+        outln!(session, "the ids of the affected stripes are in {}", mismatch_log_path.display());
     }
 }
 

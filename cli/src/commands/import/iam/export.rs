@@ -198,7 +198,7 @@ fn unzip(bytes: &[u8]) -> Result<Files> {
             CompressionMethod::STORE => Box::new(entry.data()),
             CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.data())),
             _ => {
-                bail!("{name:?} is not compressed with Deflate; unpack it, and pass the directory")
+                bail!("{name:?} uses a compression method other than Deflate; unpack the archive, and pass the directory")
             }
         };
         let contents = read_with_budget(entry.verifying_reader(decoder), &mut budget_bytes)

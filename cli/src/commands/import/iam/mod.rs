@@ -128,7 +128,7 @@ async fn commit(
             Err(ClusterRejection::IdentitiesChanged) => return Ok(false),
             Err(ClusterRejection::TooManyBuckets | ClusterRejection::SettingTooLong) => bail!(
                 "LimitExceeded: the import is incomplete, because the cluster has reached its \
-                 limit on users, access keys and buckets; remove some, and run it again"
+                 limit on users, access keys and buckets; remove some, and run the import again"
             ),
             Err(rejection) => bail!("the import is incomplete: {rejection}"),
         }

@@ -287,7 +287,7 @@ impl<'a> Planner<'a> {
                 false => UserNameSource::IamName,
             };
             let arn = self.policy_arns.get(&(name, name_source));
-            let arn = arn.with_context(|| format!("its policy {name} is skipped"))?;
+            let arn = arn.with_context(|| format!("depends on policy {name}, which could not be imported"))?;
             rights.attached.insert(arn.clone());
         }
         Ok(rights)
@@ -323,11 +323,11 @@ impl<'a> Planner<'a> {
         );
         ensure!(
             !self.export.users.contains_key(access_key),
-            "a user has the same access key"
+            "a MinIO user in the export has the same access key"
         );
         let parent_status = match (self.export.users.get(parent_name), &parent) {
             (Some(minio_user), Some(_)) => minio_user.status,
-            (Some(_), None) => bail!("its parent {parent_name} is skipped"),
+            (Some(_), None) => bail!("its parent {parent_name} could not be imported"),
             (None, _) if self.root_user == Some(parent_name) => Status::Enabled,
             (None, _) => bail!(
                 "its parent {parent_name} is not in the export; if that is MinIO's root user, pass \
@@ -418,7 +418,7 @@ impl<'a> Planner<'a> {
         user.rights = self.mapped_rights(mapping, name_source, notes)?;
         for name in groups {
             let group_name = self.group_names.get(name).cloned();
-            let group_name = group_name.with_context(|| format!("its group {name} is skipped"))?;
+            let group_name = group_name.with_context(|| format!("depends on group {name}, which could not be imported"))?;
             // Discard the notes: they are already reported for the group itself.
             let needed_rights = self.group_rights(name, name_source, &mut Vec::new())?;
             if needed_rights == self.group_rights(name, UserNameSource::IamName, &mut Vec::new())? {
@@ -576,7 +576,7 @@ impl<'a> Planner<'a> {
         );
         ensure!(
             key.len() + text.len() <= IDENTITY_BYTES_MAX,
-            "the {} {} would have too many keys, groups and policies",
+            "the {} {} would have too many keys, groups and policies to be stored",
             D::KIND,
             document.name()
         );

@@ -252,7 +252,7 @@ impl Translator<'_> {
             );
         }
         if !is_exact && object_resources.is_negated && self.effect == Effect::Deny {
-            let note = "its NotResource has wildcards within a bucket's name, so it denies its \
+            let note = "its NotResource has wildcards within a bucket's name, so the statement denies its \
                         actions on all resources";
             self.notes.push(note.to_owned());
         }
@@ -341,7 +341,7 @@ impl Translator<'_> {
                 ));
             };
             match (self.effect, original.is_negated) {
-                (Effect::Allow, false) | (Effect::Deny, true) => note("it is left out"),
+                (Effect::Allow, false) | (Effect::Deny, true) => note("that resource is left out"),
                 (Effect::Allow, true) => {
                     note("the statement is left out");
                     return None;
@@ -380,7 +380,7 @@ impl Translator<'_> {
                 }
                 let consequence = match self.effect {
                     Effect::Allow => "the statement is left out",
-                    Effect::Deny => "the statement denies without that condition",
+                    Effect::Deny => "the statement denies regardless of that condition",
                 };
                 self.notes.push(format!(
                     "the condition {operator} on {key} has no equivalent, so {consequence}"

@@ -235,7 +235,7 @@ mod direct {
     use tenfour_types::direct::{DC_WRITE_TIMEOUT, READY_LEASE};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the mock card, which other tests start"]
+    #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
     async fn nodes_write_only_if_they_were_ready_in_time() {
         const READ_DELAY: Duration = Duration::from_secs(3);
         let cluster =
@@ -284,7 +284,7 @@ mod direct {
         .await;
 
         let wrong_rkey_token = client.token_with_field(2, "0badc0de");
-        retry_until("the gateway waits out a failed write's lease", async || {
+        retry_until("after a failed write, the gateway responds only once the node can no longer write", async || {
             let started_at = Instant::now();
             let response = read(&wrong_rkey_token).await;
             assert_eq!(outcome(&response).1, "RDMATransferFailed");
@@ -764,7 +764,7 @@ mod cuobject {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs NVIDIA's library and the mock NIC: tools/check-cuobject"]
+    #[ignore = "needs NVIDIA's library and the mock NIC; run by tools/check-cuobject"]
     async fn cuobject_puts_and_gets_over_rdma() {
         let server = start_server(TokenConfig::default()).await;
         let bytes = pattern(3, 3_000_000);
